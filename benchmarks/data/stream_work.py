@@ -25,17 +25,20 @@ from datasets import IterableDataset, load_dataset
 from torch.utils.data import DataLoader
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, ShardList, StepData, shard_key
+from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, FileWant, ShardList, StepData, rest_of_file, shard_key
 from hf_diloco.core.members import Member
 from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.file_stock import FileStock
 from hf_diloco.data.leases.ledger import DataLedger
+from hf_diloco.data.leases.stock import Outlook, Wanted
 from hf_diloco.data.readers.files.reader import ShardReader
 from hf_diloco.data.sources.inspection import source_of
 
 NUM_READERS = 8
 DOCUMENTS_PER_BLOCK = 4
 BATCH_SIZE = 8
+OUTLOOK = Outlook(lead_steps=8, steps_left=1000, num_allotted=0, num_new=0)  # as with steps of a second or more
 
 
 class Cluster:
@@ -51,10 +54,10 @@ class Cluster:
         shards = spec.shards._replace(digest=digest_of(spec.shards.keys), epochs=(0,))
         return self.ledger.join(who, next(self._incarnations), spec._replace(shards=shards))
 
-    def lease(self, who: int, counts: tuple[int, ...]) -> Any:
-        """Return new shards for a learner."""
-        request = DataRequest(first_record=0, number=0, num_wanted=0, num_shards_wanted=counts)
-        return self.ledger.lease(who, request, self._members, 0.0).shards
+    def lease(self, who: int, wanted: Wanted) -> Any:
+        """Answer a learner's request."""
+        request = DataRequest(first_record=0, number=0, **wanted._asdict())
+        return self.ledger.lease(who, request, self._members, 0.0)
 
     def step(self, who: int, spans: Any, empty: Any) -> None:
         """Record and merge a step."""
@@ -71,25 +74,32 @@ class Learner:
         accelerator = Accelerator(cpu=True)
         source = source_of(accelerator.prepare(DataLoader(stream, batch_size, collate_fn=collate)), accelerator, 1)
         self._cluster, self._who = cluster, who
-        self._reader = ShardReader(source, cluster.join(who, source.spec))
+        plan = cluster.join(who, source.spec)
+        self._reader, self._stock = ShardReader(source, plan), FileStock(source.spec, plan)
         self._ahead = self._load()  # a learner reads one batch ahead
 
     def __call__(self) -> Any:
         """Take a step."""
-        (batch, empty), self._ahead = self._ahead, self._load()
+        batch, self._ahead = self._ahead, self._load()
         spans = [(lease.base + start, lease.base + stop) for lease, start, stop in batch.reads]
-        self._cluster.step(self._who, spans, empty)
+        self._stock.read(tuple(spans), ())
+        self._cluster.step(self._who, spans, ())
         return batch.inputs
 
     def _load(self) -> Any:
-        reader, batch = self._reader, None
+        reader, stock, batch = self._reader, self._stock, None
         while batch is None:
-            for lease in self._cluster.lease(self._who, reader.wanted) if any(reader.wanted) else ():
+            stock.starve(reader.needs)
+            stock.add(self._cluster.lease(self._who, stock.request(OUTLOOK)))
+            leases, revoked = stock.take()
+            reader.revoke(revoked)
+            for lease in leases:
                 reader.add(lease)
             batch = reader.next_batch()
-        empty = [(lease.base + length, lease.base + SHARD_SIZE) for lease, length in reader.ended]
-        reader.ended.clear()
-        return batch, empty
+            while reader.ends:
+                stock.end(end := reader.ends.pop())
+                self._cluster.step(self._who, (), [rest_of_file(end.position)])
+        return batch
 
 
 def write_files(directory: Path, files: Any) -> IterableDataset:
@@ -146,7 +156,7 @@ def ledger_size(num_shards: int) -> int:
         who = turn % NUM_READERS
         if turn < NUM_READERS or turn % 13 == 0:
             cluster.join(who, spec)
-        leases = cluster.lease(who, (8,))
+        leases = cluster.lease(who, Wanted(file_wants=(FileWant(0, 0, 16_000, 8, 8),))).leases
         stops = [(lease, 1000 + lease.base // SHARD_SIZE % 997) for lease in leases]
         # One shard stays half read, and its learner keeps it until the next restart.
         spans = [(lease.spans[0][0], lease.base + stop) for lease, stop in stops[:-1]]

@@ -1,6 +1,8 @@
 """Virtual-time tests of streams that are leased by shard, verified against the batches that the learners received."""
 
 import random
+from collections import Counter
+from dataclasses import replace
 
 import msgspec
 import pytest
@@ -10,7 +12,7 @@ from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import SHARD_SIZE, FileWant, StepData, shard_key
 from hf_diloco.core.spans import size_of
 from hf_diloco.data.leases.bookmark import read_bookmark
-from hf_diloco.data.leases.catalog import Component
+from hf_diloco.data.leases.catalog import Component, digest_of
 
 pytestmark = pytest.mark.fast
 
@@ -245,3 +247,117 @@ def test_bookmark_stays_current_while_long_shards_are_read():
     known = read_bookmark(world.learners[0].cursor.bookmark, world.spec)
     num_behind = len(world.in_global_model()) - size_of(known.trained)
     assert 0 <= num_behind <= 3 * SYNC_EVERY * BATCH * len(SPEEDS) < size_of(known.trained)
+
+
+def rows_read(world):
+    return Counter(example for _, example in world.reads().elements())
+
+
+def large_files(source, count=12, length=5000):
+    return {f"{source}-{number}": length for number in range(count)}
+
+
+def test_plentiful_files_are_preprocessed_once_and_nobody_waits():
+    world = make_world({f"file-{number}": 30 + number % 40 for number in range(64)}, total_steps=200)
+    world.run()
+    assert world.num_preprocessed == rows_read(world).total() == len(rows_read(world))
+    assert [learner.num_waits for learner in world.learners.values()] == [0, 0]
+
+
+def test_late_learners_share_few_files():
+    world = make_world(large_files("web", 2), total_steps=60, speeds=(0.25,))
+    for learner_id in range(1, 5):
+        world.after(learner_id, world.start, learner_id, 0.25)
+    world.run()
+    assert max(rows_read(world).values()) == 1
+    assert all(len(learner.batches) > 30 and not learner.num_waits for learner in world.learners.values())
+
+
+def test_learners_divide_a_shared_file_while_the_syncer_is_down():
+    world = make_world(large_files("web", 1), total_steps=160, speeds=(0.25, 0.25))
+    world.after(8, world.crash, 25)
+    coverage, _, _ = finish(world)
+    assert all(sum(8 <= at < 33 for at in learner.stepped_at) == 100 for learner in world.learners.values())
+    assert coverage.num_repeated == rows_read(world).total() - len(rows_read(world)) <= 4 * BATCH
+
+
+def test_long_evaluation_repeats_nothing():
+    world = make_world(large_files("web", 40, 100), total_steps=130, speeds=(8, 8))
+    world.deadline, world.tick_seconds = 2000, 4
+    world.learners[0].pauses[10] = 800
+    world.run()
+    assert len(world.learners[0].batches) > 20
+    assert max(rows_read(world).values()) == 1
+
+
+def test_returning_learner_gives_up_what_others_have_taken():
+    world = make_world(large_files("web", 1), total_steps=120, speeds=(0.25, 0.25))
+    world.learners[0].pauses[20] = 15
+    world.after(8, world.data.revoke, 0)
+    world.after(9, world.start, 2, 0.25)
+    world.run()
+    others = {example for who in (1, 2) for batch in world.learners[who].batches for example in batch}
+    repeats = [step for step, batch in enumerate(world.learners[0].batches) if others.intersection(batch)]
+    assert 20 <= max(repeats) <= 23 < len(world.learners[0].batches) - 10
+
+
+def test_short_disconnect_during_a_long_step_costs_no_data():
+    world = make_world(large_files("web", 1), total_steps=16, speeds=(30, 30))
+    world.after(200, world.cut, 0, 100)
+    world.after(250, world.start, 2, 30)
+    world.run()
+    assert max(rows_read(world).values()) == 1
+
+
+WEB, CODE, MATH = map(large_files, ("web", "code", "math"))
+STAGES = {"added": (WEB, CODE, MATH), "dropped": (CODE,), "reordered": (CODE, WEB), "replaced": (MATH, WEB)}
+
+
+def mixture_world(*sources, bookmark=""):
+    world = World(sharded(*sources), total_steps=100)
+    world.files, world.bookmark = WEB | CODE | MATH | {"web-new": 50}, bookmark
+    world.start(0, 0.25, start=int(bool(bookmark)))
+    return world
+
+
+@pytest.mark.parametrize("change", STAGES)
+def test_sources_keep_their_positions_when_the_mixture_changes(change):
+    world = mixture_world(WEB, CODE)
+    world.after(8, lambda: world.start(0, 0.25, shards=sharded(*STAGES[change]).shards))
+    world.after(12, world.crash, 0.1)
+    world.after(16, world.start, 0, 0.25)
+    coverage, first, _ = finish(world)
+    assert world.in_global_model().total() == len(first)
+    counts = [sum(file in source for file, _ in first) for source in (WEB, CODE, MATH)]
+    assert [source.num_trained for source in coverage.sources] == [count for count in counts if count]
+    assert str(coverage.sources[0]) == f"0: {counts[0]} examples trained, in pass 1 (0 complete), 12 files"
+
+
+def test_bookmark_survives_changes_of_files_and_sources():
+    world = mixture_world(WEB, CODE)
+    world.after(3, lambda: world.start(0, 0.25, shards=sharded([*WEB, "web-new"], CODE).shards))
+    world.run()
+    second = mixture_world(MATH, CODE, WEB, bookmark=world.learners[0].cursor.bookmark)
+    second.after(5, second.crash, 0.1)
+    second.run()
+    assert len(rows_read(world) & rows_read(second)) <= 3 * SYNC_EVERY * BATCH
+    num_forgotten = len(rows_read(world) | rows_read(second)) - second.data.coverage()[0].num_trained
+    assert 0 <= num_forgotten <= 3 * SYNC_EVERY * BATCH
+
+
+def test_bookmark_of_release_0_4_keeps_its_keys():
+    former = sharded(FILES).shards.keys
+    spec = sharded([f"renamed-{file}" for file in FILES], version=1, former_keys=former)._replace(start=5)
+    text = f'["{digest_of(["family", "0", *former])}",0,[[0,7]],0,0,0]'
+    world = World(spec, total_steps=10)
+    plan = world.data.join(0, replace(hello("new", spec), bookmark=text), has_started=False)
+    assert (plan.spec.shards.version, world.data.coverage()[0].num_trained, world.warnings) == (0, 7, [])
+
+
+def test_sources_with_equal_file_names_are_told_apart_by_their_samples():
+    world, key = make_world(speeds=()), shard_key("file-0")
+    for learner_id, digests in enumerate(["ab", "ab", "ba"]):
+        samples = tuple((f"{source}:{key}", digest) for source, digest in enumerate(digests))
+        world.data.join(learner_id, hello("new", sharded(FILES, FILES, samples=samples)), has_started=True)
+    assert [reader.components for reader in world.data.snapshot().readers.values()] == [(0, 1), (0, 1), (1, 0)]
+    assert len(world.data.coverage()) == 1

@@ -17,6 +17,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import COMPONENT_SIZE, SHARD_SIZE, DataPlan, ShardLease, split_keys
 from hf_diloco.data.readers import read_errors
+from hf_diloco.data.readers.files.names import keys_of, name_of
 from hf_diloco.data.readers.files.reader import ShardReader
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.inspection import source_of
@@ -144,6 +145,52 @@ def test_another_learner_continues_a_shard_exactly():
     assert random.getstate() == state
 
 
+def test_file_stays_open_between_windows_and_revoked_positions_are_left_out():
+    seen = []
+    source = describe(generated().map(lambda row: seen.append(row["id"]) or row), batch_size=5)
+    reader, read = open_reader(source), []
+    seen.clear()
+    for start in (0, 30, 60):
+        reader.add(ShardLease(0, keys(source)[0], 0, ((start, start + 10),), reader=0))
+        read += reader.next_batch().inputs
+        reader.revoke(((start + 5, start + 10),))
+        assert (reader.next_batch(), reader.needs) == (None, ((0, 0),))
+    assert read == [*range(5), *range(30, 35), *range(60, 65)]
+    assert len(seen) == len(set(seen))
+
+
+def test_order_within_a_file_does_not_depend_on_the_mixture(tmp_path):
+    web, code = load(write(tmp_path / "web")), load(write(tmp_path / "code", [10, 11]))
+    orders = []
+    for parts in ([web], [web, code], [code, web]):
+        stream = datasets.interleave_datasets(parts, [0.5, 0.5], seed=0) if len(parts) > 1 else web
+        source = describe(stream.shuffle(seed=0, buffer_size=200).map(lambda row: row), batch_size=40)
+        reader = open_reader(source)
+        for number, part in enumerate(parts):
+            base = 0 if part is web else COMPONENT_SIZE
+            reader.add(ShardLease(number, keys(source, number)[0], 0, ((0, 100),), base, reader=0))
+        orders.append([number for number in reader.next_batch().inputs if number < 1000][:8])
+    assert orders[0] == orders[1] == orders[2] != sorted(orders[0])
+
+
+@pytest.mark.parametrize(
+    "pattern", ["{root}/{name}/0.bin", "https://store.invalid/get?file={name}", "zip://{name}::https://store.invalid/a"]
+)
+def test_key_does_not_depend_on_files_with_a_similar_name(tmp_path, pattern):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "0.bin").write_text(name)
+    first, second = (name_of([pattern.format(root=tmp_path, name=name)]) for name in "ab")
+    assert keys_of([first, second]) == keys_of([first]) + keys_of([second])
+
+
+@pytest.mark.parametrize(
+    "pattern", ["hf://datasets/a/b@{0}/0.gz", "gzip://0::https://store.invalid/0.gz?se={0}&sig={0}"]
+)
+def test_key_survives_a_new_commit_or_signature(pattern):
+    assert keys_of([name_of([pattern.format("0" * 40)])]) == keys_of([name_of([pattern.format("1" * 40)])])
+
+
 def test_batches_mix_several_shards():
     source = describe(generated(), batch_size=4)
     read = islice(batches(open_reader(source), whole_shards(source, 0)), 8)
@@ -188,7 +235,8 @@ def test_row_that_a_map_rejects_costs_only_that_row(batched):
 
     reader, found = first_epoch(generated().map(check, batched=batched))
     assert sorted(found.values()) == [number for number in EVERY_ID if number != 123]
-    assert [(one.num_bad, one.error) for one in reader.rows if one.num_bad] == [(1, "ValueError: bad row")]
+    first = [one for one in reader.rows if one.position < NUM_FILES * SHARD_SIZE]
+    assert [(one.num_bad, one.error) for one in first if one.num_bad] == [(1, "ValueError: bad row")]
     assert not reader.failed
 
 

@@ -24,6 +24,7 @@ from hf_diloco.monitoring.formatting import (
     network_line,
     note,
     shorter,
+    source_lines,
     start_gate,
     steps_line,
     tokens_line,
@@ -37,6 +38,7 @@ _COLORS = {
 }  # fmt: skip
 _WIDTH = 100  # columns, at most
 _MAX_ROWS = 14  # fits a terminal of 24 lines
+_MAX_SOURCES = 6
 _MAX_DATASETS = 4
 _NO_SYNCER_HINT = "Learners that are still running are merged when the syncer restarts. Last status:"
 _NO_LEARNERS_HINT = "A learner connects after it has loaded its model and data."
@@ -113,6 +115,10 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
         lines += coverage_lines(status)[:_MAX_DATASETS]
         if len(status.coverage) > _MAX_DATASETS:
             lines.append(f"data: and {len(status.coverage) - _MAX_DATASETS} more (see status --json)")
+        sources = source_lines(status)
+        lines += sources[:_MAX_SOURCES]
+        if len(sources) > _MAX_SOURCES:
+            lines.append(f"and {len(sources) - _MAX_SOURCES} more sources (see status --json)")
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []

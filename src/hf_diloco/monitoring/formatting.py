@@ -33,7 +33,15 @@ def plain_lines(status: StatusLike) -> list[str]:
     details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
     return _below_headline(
-        status, [*details, *learners, departed_line(status), tokens_line(status), *coverage_lines(status)]
+        status,
+        [
+            *details,
+            *learners,
+            departed_line(status),
+            tokens_line(status),
+            *coverage_lines(status),
+            *source_lines(status),
+        ],
     )
 
 
@@ -104,6 +112,11 @@ def _unavailable_shards(status: Status) -> str:
 def coverage_lines(status: Status) -> list[str]:
     """Format one line per dataset with the numbers of trained, repeated and unread examples."""
     return [f"data: {dataset}" for dataset in sorted(status.coverage, key=lambda one: one.learner_ids)]
+
+
+def source_lines(status: Status) -> list[str]:
+    """Return one line for each source of a stream of files, with the passes over it."""
+    return [f"source {source}" for dataset in status.coverage for source in dataset.sources]
 
 
 def num_skipped(status: Status) -> int:

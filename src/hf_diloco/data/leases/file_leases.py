@@ -54,6 +54,8 @@ class FileSupply:
         for start, stop in split_by_file(want.held):
             num_held[base_of(start)] += self._num_expected(((start, stop),))
             followed.setdefault(base_of(start), stop)
+        for base in followed:
+            self._free.remove(self._unreadable(base))
         leases: list[ShardLease] = []
         while len(leases) < _MAX_FILES_PER_WANT:
             self._choose_files(want, followed, num_held)

@@ -122,7 +122,7 @@ class FilePositions(PositionMap):
         for number, component in enumerate(catalog.components):
             first_untrained, _ = trained.missing([span_of(number)])[0]
             yield SourceCoverage(
-                name=component.name or f"source {number}",
+                name=component.name or str(number),
                 num_files=size_of(component.listed.get(catalog.newest, ())),
                 num_trained=component.num_trained if is_counted else None,
                 num_passes=epochs[number] + 1 if trained.common([span_of(number)]) else 0,

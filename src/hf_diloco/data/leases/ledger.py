@@ -28,7 +28,6 @@ from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
-_MAX_PAUSE_STEPS = 1000  # for which a connected learner keeps data that the run does not need in order to end
 
 
 class DataLedger:
@@ -279,10 +278,11 @@ class DataLedger:
         if not member.linked:
             num_steps = 1 if dataset == wanted else IDLE_STEPS
             return member.absent_since + max(config.link_timeout_seconds, num_steps * member.step_seconds)
-        num_steps = _MAX_PAUSE_STEPS if self._datasets[dataset].spec.num_epochs is None else IDLE_STEPS
+        if self._datasets[dataset].spec.num_epochs is None:
+            return math.inf  # the run can end without this data, and `revoke` covers a learner that hangs
         seconds = IDLE_SECONDS if dataset == wanted else _MIN_STALL_SECONDS
         active_at = max(member.linked_at, member.progressed_at or 0.0, self._requested_at.get(learner_id, 0.0))
-        return active_at + max(seconds, config.finish_wait_seconds, num_steps * member.step_seconds)
+        return active_at + max(seconds, config.finish_wait_seconds, IDLE_STEPS * member.step_seconds)
 
     def _active(self, dataset: str) -> dict[int, Reader]:
         learner_ids = (who for who in self._datasets[dataset].learner_ids if who not in self._expired)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, FileEnd, Need, RowCount, ShardLease
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault, FileEnd, Need, RowCount, ShardLease, rest_of_file
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.files.reader import ShardBatch, ShardReader
@@ -124,8 +124,7 @@ class ShardFeed(DataFeed):
         reader = self._reader
         faults = []
         for lease, offset, file, text in reader.failed:
-            rest = SpanSet.of(lease.spans).common([(lease.base + offset, lease.base + SHARD_SIZE)])
-            faults.append(DataFault("shard", tuple(rest), (file,), text, is_fatal=False))
+            faults.append(DataFault("shard", (rest_of_file(lease.base + offset),), (file,), text, is_fatal=False))
         if error is not None:
             faults.append(self._fault("load", tuple(SpanSet.of(reader.loading)), describe(error)))
             reader.loading = ()
@@ -134,7 +133,7 @@ class ShardFeed(DataFeed):
             epoch=batch.epoch if batch else 0,
             needs=reader.needs,
             ends=tuple(reader.ends),
-            empty=tuple((lease.base + length, lease.base + SHARD_SIZE) for lease, length in reader.ended),
+            empty=tuple(rest_of_file(lease.base + length) for lease, length in reader.ended),
             faults=tuple(faults),
             checks=tuple(reader.checks),
             rows=tuple(reader.rows),

@@ -72,8 +72,9 @@ def former_keys_of(names: Sequence[ShardName]) -> list[str]:
 
 def source_name(labels: Sequence[str]) -> str:
     """Return the last two parts of the directory that the files of a source have in common, if there is one."""
-    directory = os.path.commonprefix(labels).rpartition("/")[0]  # noqa: RUF071
-    return "/".join(part.rpartition("@")[2] for part in directory.split("/")[-2:] if part)
+    directory = os.path.commonprefix(labels).rpartition("/")[0]  # noqa: RUF071 (labels may be URLs)
+    parts = [part.rpartition("@")[2] for part in directory.split("/")]  # without a password before a host name
+    return "/".join(filter(None, parts[-2:]))
 
 
 def _numbered(names: Sequence[tuple[str, str]]) -> list[str]:

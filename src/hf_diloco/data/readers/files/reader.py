@@ -58,6 +58,7 @@ class ShardReader:
         assert source.split is not None
         assert plan.spec.shards is not None
         self.split = source.split.as_version(plan.spec.shards.version)
+        self.split.is_legacy = not plan.has_windows
         self.ends: list[FileEnd] = []
         self.ended: list[tuple[ShardLease, int]] = []
         self.failed: list[ReadError] = []
