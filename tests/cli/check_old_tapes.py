@@ -1,8 +1,9 @@
-"""Records runs with release 0.2.0 and replays them with the current code. Needs the git history: `make test-old-tapes`.
+"""Records runs with old releases and replays them with the current code. Needs the git history: `make test-old-tapes`.
 
 A stored tape cannot replace this check, because results are bitwise identical only on the same processor type.
 """
 
+import json
 import os
 import subprocess
 import sys
@@ -14,6 +15,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "58eaa23"
+WHOLE_FILES_RELEASE = "aed0e0f"
 # Dropout depends on each learner's seed, and the float column on the format of dataset fingerprints.
 SCRIPT = """
 import torch
@@ -24,6 +26,12 @@ model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_embd=64, n_layer=1, n_head=2
 rows = [dict(input_ids=row, labels=row, score=row.sum().item() / 7) for row in torch.randint(32, (160, 8))]
 arguments = TrainingArguments("out", per_device_train_batch_size=4, use_cpu=True, save_strategy="no", {length})
 Trainer(model, arguments, train_dataset=rows).train()
+"""
+MIXTURE = """
+from datasets import interleave_datasets, load_dataset
+
+parts = [load_dataset("json", data_files=f"{name}-*", split="train", streaming=True, cache_dir="hf") for name in "ab"]
+rows = interleave_datasets(parts, [0.7, 0.3], seed=0).shuffle(seed=0, buffer_size=80)
 """
 
 
@@ -43,4 +51,22 @@ def test_tape_of_release_replays_bitwise(tmp_path, length, wire_format):
     hf_diloco(tmp_path, "launch", *options, "train.py", PYTHONPATH=str(tmp_path / "src"))
     assert "arithmetic" not in (tmp_path / "run" / "tape.jsonl").read_text(), "the current code recorded the tape"
     output = hf_diloco(tmp_path, "replay", "run", "--run-dir", "again", "train.py", HF_DILOCO_KERNELS="always")
+    assert "merges are bitwise identical. The model" in output
+
+
+def test_tape_with_leases_of_whole_files_replays_bitwise(tmp_path):
+    archive = subprocess.check_output(["git", "archive", WHOLE_FILES_RELEASE, "src"], cwd=ROOT)
+    subprocess.run(["tar", "x"], input=archive, cwd=tmp_path, check=True)
+    for number in range(32):
+        rows = ([number, row % 32, row // 32, 1] for row in range(12 + number))
+        lines = (json.dumps({"input_ids": row, "labels": row}) + "\n" for row in rows)
+        (tmp_path / f"{'ab'[number % 2]}-{number}.jsonl").write_text("".join(lines))
+    script = SCRIPT.format(length="max_steps=50, dataloader_num_workers=2").replace(
+        "arguments = ", MIXTURE + "arguments = "
+    )
+    (tmp_path / "train.py").write_text(script)
+    options = ["--num-learners", "2", "--run-dir", "run", "--num-fragments", "4", "--sync-every", "8"]
+    hf_diloco(tmp_path, "launch", *options, "train.py", PYTHONPATH=str(tmp_path / "src"))
+    assert '"shards-2"' in (tmp_path / "run" / "tape.jsonl").read_text(), "the stream was not leased by file"
+    output = hf_diloco(tmp_path, "replay", "run", "--run-dir", "again", "train.py")
     assert "merges are bitwise identical. The model" in output
