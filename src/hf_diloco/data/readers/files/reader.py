@@ -141,8 +141,8 @@ class ShardReader:
         self._loader = self._answers = None
 
     def _note(self, mixed: Mixed, worker: _Worker) -> None:
-        for component, count in enumerate(mixed.num_wanted):
-            worker.num_missing[component] += count - worker.num_wanted[component]
+        for component, total in enumerate(mixed.num_wanted):
+            worker.num_missing[component] += total - worker.num_wanted[component]
         worker.num_wanted = mixed.num_wanted
         self.ends += mixed.ends
         findings = mixed.findings
