@@ -249,6 +249,13 @@ def test_bookmark_stays_current_while_long_shards_are_read():
     assert 0 <= num_behind <= 3 * SYNC_EVERY * BATCH * len(SPEEDS) < size_of(known.trained)
 
 
+def test_checkpoint_without_a_bookmark_continues_a_stream_of_few_files_in_order():
+    world = make_world(speeds=())
+    spec = sharded("abc", num_readers=2)._replace(start=40)
+    assert world.data.join(0, hello("new", spec), has_started=False).spec.shards is None
+    assert (world.data.coverage()[0].num_trained, world.warnings) == (40, [])
+
+
 def rows_read(world):
     return Counter(example for _, example in world.reads().elements())
 

@@ -126,6 +126,14 @@ class Distribution:
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
+        if (
+            spec.start
+            and not hello.bookmark
+            and spec.dataset not in self._ledger.state.datasets
+            and self._has_few_files(spec)
+        ):
+            # The position in such a checkpoint counts examples in the order of the script.
+            spec = self._as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
         bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
@@ -247,6 +255,13 @@ class Distribution:
         return spec._replace(
             dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=())
         )
+
+    def _has_few_files(self, spec: DataSpec) -> bool:
+        """Return whether the readers would share the files of a stream, which makes reading it in order no worse."""
+        if spec.shards is None:
+            return False
+        num_readers = self._run_spec.config.expected_learners * spec.shards.num_readers
+        return sum(map(len, spec.shards.keys)) // KEY_LENGTH < 2 * num_readers
 
     def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
         """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""

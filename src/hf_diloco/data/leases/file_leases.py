@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from hf_diloco.core.data_records import SHARD_SIZE, FileWant, ShardLease, base_of, rest_of_file
+from hf_diloco.core.data_records import SHARD_SIZE, FileWant, ShardLease, base_of
 from hf_diloco.core.spans import SpanQueue, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, split_by_file
 
@@ -72,7 +72,7 @@ class FileSupply:
 
     def unopened(self, limit: int) -> Iterator[int]:
         """Yield the bases of up to ``limit`` files that are entirely free, in reading order."""
-        spans = split_by_file(self._free)
+        spans = split_by_file(span for span in self._free if span[1] - span[0] >= SHARD_SIZE)
         return islice((start for start, stop in spans if stop - start == SHARD_SIZE), limit)
 
     def _choose_files(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> None:
@@ -91,7 +91,8 @@ class FileSupply:
                 break
             followed[base] = base
         if not followed:
-            shared = unfinished or {base: base for base in self._files(0, epoch_stop if is_short else 0)}
+            others = filter(self._is_readable, self._files(0, epoch_stop)) if is_short else ()
+            shared = unfinished or {base: base for base in others}
             if shared:
                 base = min(shared, key=self._cost_of_sharing)
                 followed[base] = shared[base]
@@ -131,20 +132,23 @@ class FileSupply:
             return 0
         # The last range is endless. If a whole epoch of it is unreadable, so are all later ones.
         limit = self._catalog.epoch_stop(self._catalog.epoch_stop(self._free.edges[-2]))
-        first = next(self._files(0, limit), None)
+        first = next(filter(self._is_readable, self._files(0, limit)), None)
         return 0 if first is None else self._catalog.epoch_stop(first)
 
     def _unfollowed(self, stop: int, own: Followed) -> int | None:
         for base in self._files(self._searched_until, stop):
             self._searched_until = base
-            if not self._num_followers[base] and base not in own:
+            if not self._num_followers[base] and base not in own and self._is_readable(base):
                 return base
         return None
 
     def _files(self, start: int, stop: int) -> Iterator[int]:
-        """Yield the base of each file in a range that has free positions which this learner can read."""
+        """Yield the base of each file in a range that has free positions."""
         while (position := self._free.first_from(start)) is not None and position < stop:
-            base, start = rest_of_file(base_of(position))
-            self._free.remove(self._unreadable(base))
-            if self.ahead(base, base):
-                yield base
+            yield (base := base_of(position))
+            start = base + SHARD_SIZE
+
+    def _is_readable(self, base: int) -> bool:
+        """Return whether a file has free positions that this learner can read, and forget those that it cannot."""
+        self._free.remove(self._unreadable(base))
+        return bool(self.ahead(base, base))

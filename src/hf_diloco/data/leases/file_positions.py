@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 
 from hf_diloco.core.data_records import (
     COMPONENT_SIZE,
@@ -61,38 +62,27 @@ class FilePositions(PositionMap):
         learner_id, request = demand.learner_id, demand.request
         reader = demand.readers[learner_id]
         for position in request.file_ends:
-            file = self._catalog.lease_of((rest_of_file(position),))
-            self._lengths[file.component][file.key] = position - file.base
-        followed = self._followed.setdefault(learner_id, {})
+            if position // COMPONENT_SIZE in reader.components:
+                file = self._catalog.lease_of((rest_of_file(position),))
+                self._lengths[file.component][file.key] = position - file.base
+        self._followed.setdefault(learner_id, {})
         bases = {who: self._followed_bases(who, one) for who, one in demand.readers.items()}
-        num_followers = Counter(base for own in bases.values() for base in own)
+        num_followers = Counter(chain.from_iterable(bases.values()))
         others = {who: set(own) for who, own in bases.items() if who != learner_id}
-        trial = SpanSet.of(demand.trial(False))
         leases: list[ShardLease] = []
         spare: list[Spare] = []
-        is_scarce = False
         for source, number in enumerate(reader.components):
-            free = SpanSet.of(self._free_within(span_of(number), reader, demand.taken))
+            free = SpanSet(list(chain.from_iterable(self._free_within(span_of(number), reader, demand.taken))))
             unreadable = partial(self._close_unreadable, demand)
             supply = FileSupply(self._catalog, free, num_followers, self._lengths[number], unreadable)
-            wants = [want for want in request.file_wants if want.source == source]
-            if wants:
-                leases += self._trial_leases(trial.common([span_of(number)]), wants[0], reader)
-            for want in wants:
-                own = followed.setdefault((want.reader, source), {})
-                leases += (_addressed(lease, want) for lease in supply.serve(want, own))
-                is_scarce |= len(own) < 2
-            for want in wants:
-                for base, position in followed[want.reader, source].items():
-                    if rest := supply.ahead(base, position):
-                        turns = sorted([learner_id, *(who for who, own in others.items() if base in own)])
-                        lease = _addressed(self._catalog.lease_of(rest), want)
-                        spare.append(Spare(lease, turns.index(learner_id), len(turns)))
+            leases += self._windows(supply, demand, source)
+            spare += self._spare_windows(supply, learner_id, source, others)
             spare += (Spare(lease._replace(component=source)) for lease in self._spare_files(supply, demand))
+        is_scarce = any(len(own) < 2 for own in self._followed[learner_id].values())  # it has no file in reserve
         files = "" if learner_id in self._has_files else write_files(self.data)
         self._has_files.add(learner_id)
-        position_text = write_position(self.data) if files or request.wants_bookmark else ""
-        return Offer(tuple(leases), tuple(spare), is_scarce, position_text, files)
+        bookmark = write_position(self.data) if files or request.wants_bookmark else ""
+        return Offer(tuple(leases), tuple(spare), is_scarce, bookmark, files)
 
     def free(self, reader: Reader, taken: SpanSet) -> list[Span]:
         return self._free_within((0, len(self._catalog.components) * COMPONENT_SIZE), reader, taken)
@@ -105,6 +95,9 @@ class FilePositions(PositionMap):
         for start, stop in self.data.trained.missing(spans):
             self._catalog.components[start // COMPONENT_SIZE].num_trained += stop - start
         super().mark_trained(spans)
+
+    def progress(self, taken: SpanSet, num_pending: Iterable[int]) -> int:
+        return size_of(self.data.read) - self.data.num_empty  # windows beyond the end of a file make `taken` useless
 
     def coverage(self) -> Coverage:
         data, first = self.data, self._catalog.first_epoch()
@@ -150,6 +143,29 @@ class FilePositions(PositionMap):
             self.data.close(closed, is_empty=True)
             demand.taken.add(closed)
         return rest
+
+    def _windows(self, supply: FileSupply, demand: Demand, source: int) -> Iterator[ShardLease]:
+        """Lease windows of one source to each reader of a learner."""
+        reader = demand.readers[demand.learner_id]
+        positions = SpanSet.of([span_of(reader.components[source])])
+        wants = [want for want in demand.request.file_wants if want.source == source]
+        if wants:
+            yield from self._trial_leases(positions.common(demand.trial(False)), wants[0], reader)
+        for want in wants:
+            followed = self._followed[demand.learner_id].setdefault((want.reader, source), {})
+            for lease in supply.serve(want._replace(held=tuple(positions.common(want.held))), followed):
+                yield _addressed(lease, want)
+
+    def _spare_windows(
+        self, supply: FileSupply, learner_id: int, source: int, others: Mapping[int, set[int]]
+    ) -> Iterator[Spare]:
+        """Offer each reader the rest of its files. ``others`` holds the files that each other learner follows."""
+        for (reader, own_source), followed in self._followed[learner_id].items():
+            for base, position in followed.items():
+                if own_source == source and (rest := supply.ahead(base, position)):
+                    turns = sorted([learner_id, *(who for who, bases in others.items() if base in bases)])
+                    lease = self._catalog.lease_of(rest)._replace(component=source, reader=reader)
+                    yield Spare(lease, turns.index(learner_id), len(turns))
 
     def _trial_leases(self, trial: list[Span], want: FileWant, reader: Reader) -> Iterator[ShardLease]:
         """Lease suspect positions. One window is enough to show whether the rest of a file can be read."""

@@ -143,11 +143,10 @@ class DataLedger:
         for lease in offer.leases:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
-        pending = SpanSet.of(sorted(span for who in peers for span in self._pending(who)))
         return DataLease(
             number=request.number,
             readers=tuple(peers),
-            progress=max(size_of(taken) - data.num_empty - size_of(data.trained.missing(pending)), 0),
+            progress=self._maps[reader.dataset].progress(taken, map(self._num_pending, peers)),
             num_resolved=reader.num_records - len(reader.unmerged),
             is_complete=all(self._is_done(one, members, now) for one in self._datasets.values()),
             revoked=revoked,
@@ -196,10 +195,10 @@ class DataLedger:
                 estimates.append(math.ceil((data.unread((0, data.spec.limit)) - num_unmerged) / per_step))
         return max(estimates)
 
-    def _pending(self, learner_id: int) -> list[Span]:
-        """Return the positions assigned to a learner that are still unread or were used in rejected steps."""
+    def _num_pending(self, learner_id: int) -> int:
+        """Count the positions assigned to a learner that are still unread or were used in rejected steps."""
         reader, until = self._readers[learner_id], self._rejected_until.get(learner_id, -1)
-        return [*reader.held, *(span for step in reader.unmerged if step.step <= until for span in step.spans)]
+        return size_of(reader.held) + sum(size_of(step.spans) for step in reader.unmerged if step.step <= until)
 
     def _on_return(self, learner_id: int) -> None:
         self._expired.discard(learner_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from hf_diloco.core.data_records import UNLIMITED, DataPlan, DataSpec, ShardLease, Spare
@@ -59,6 +59,10 @@ class PositionMap(ABC):
         """Record positions that a reader has passed without finding an example to train on."""
 
     @abstractmethod
+    def progress(self, taken: SpanSet, num_pending: Iterable[int]) -> int:
+        """Count the examples that the run has read, given how many taken positions of each learner do not count."""
+
+    @abstractmethod
     def coverage(self) -> Coverage:
         """Return how much of the dataset has been trained on."""
 
@@ -67,7 +71,8 @@ class PositionMap(ABC):
         self.data.trained.add(spans)
 
     def _free_within(self, span: Span, reader: Reader, taken: SpanSet) -> list[Span]:
-        return self.data.quarantine.withheld.missing(reader.failed_twice.missing(taken.missing([span])))
+        excluded = SpanSet.of([*self.data.quarantine.withheld, *reader.failed_twice])
+        return taken.missing(excluded.missing([span]))
 
 
 class IndexedPositions(PositionMap):
@@ -99,6 +104,9 @@ class IndexedPositions(PositionMap):
 
     def drop(self, spans: Spans) -> None:
         self.data.dropped.add(spans)
+
+    def progress(self, taken: SpanSet, num_pending: Iterable[int]) -> int:
+        return max(size_of(taken) - sum(num_pending), 0)
 
     def coverage(self) -> Coverage:
         data = self.data

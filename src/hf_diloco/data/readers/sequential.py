@@ -51,9 +51,8 @@ class StreamReader:
             logger.warning(
                 "Every rank of every learner reads and preprocesses the whole training stream, and a restart reads it "
                 "again from the start of the epoch, because %s. This is slow for a large corpus. A stream of "
-                "`datasets` is read only once if it has at least two files of a few hundred rows per rank and "
-                "DataLoader worker.",
-                source.why_unsplit or "it has too few shards for this run, or the run was started that way",
+                "`datasets` is read file by file if it has several files of a few hundred rows.",
+                source.why_unsplit or "the run or its checkpoint began reading it that way",
             )
 
     def batches(self) -> Generator[Batch, None, None]:
