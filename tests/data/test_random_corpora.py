@@ -9,7 +9,7 @@ from data_world import World, sharded
 pytestmark = pytest.mark.fast
 
 STEP_SECONDS = 1.0
-MAX_HELD_STEPS = 32  # twice the lead of a learner that has just started
+MAX_HELD_STEPS = 17  # twice the lead, and the step in progress
 
 
 def skewed(rng, largest):

@@ -43,7 +43,6 @@ class Distribution:
         self._ledger = DataLedger(run_spec.config)
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._estimated_at = -math.inf
-        self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
 
     def snapshot(self) -> DataState:
         """Return a copy of the data assignment state to store in a checkpoint."""
@@ -136,7 +135,8 @@ class Distribution:
             spec = self._as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
         bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
-            self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
+            if change := self._describe_change(learner_id, spec):
+                self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
             bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
         if bookmark:
             self._start_from(bookmark, spec)
@@ -343,22 +343,6 @@ class Distribution:
         return (
             f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)})."
         )
-
-    def _warn_of_new_dataset(self, learner_id: int, spec: DataSpec, *, is_shard: bool) -> None:
-        if change := self._describe_change(learner_id, spec):
-            self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
-            return
-        if replaced := self._ledger.state.readers.get(learner_id):  # it was replaced before any training
-            self._unsharded.pop(replaced.dataset, None)
-        if not is_shard and learner_id not in self._unsharded.values():
-            self._unsharded[spec.dataset] = learner_id
-            if len(self._unsharded) == 2:
-                first, second = sorted(self._unsharded.values())
-                self._tape.warn(
-                    f"Learners {first} and {second} have different training sets, so each reads all of its own. If "
-                    "they should share one, seed every split and shuffle, as in train_test_split(seed=42).",
-                    [first, second],
-                )
 
 
 def _is_valid(spec: DataSpec) -> bool:

@@ -128,7 +128,7 @@ class FileStock(Stock):
         return size_of(spans)
 
     def is_due(self, outlook: Outlook) -> bool:
-        is_low = _REQUESTS_PER_LEAD * outlook.num_new >= _lead_steps(outlook) * self._step_size
+        is_low = _REQUESTS_PER_LEAD * outlook.num_new >= self._lead_steps(outlook) * self._step_size
         is_half_used = any(2 * size_of(one.held) < one.num_wanted for one in self._holdings.values())
         return is_low or bool(self._starved or self._ends) or (is_half_used and outlook.num_new > 0)
 
@@ -136,7 +136,7 @@ class FileStock(Stock):
         return bool(self._starved) and self._was_empty and not self._ends
 
     def request(self, outlook: Outlook) -> Wanted:
-        lead_steps = _lead_steps(outlook)
+        lead_steps = self._lead_steps(outlook)
         num_examples = lead_steps * self._step_size / self._files.num_readers + self._files.num_prefetched
         num_open = min(1 + self._num_steps // _STEPS_PER_OPENING, self._max_open)
         wants = []
@@ -150,6 +150,10 @@ class FileStock(Stock):
         self._spare = [one._replace(lease=one.lease.within(self._unused(one))) for one in self._spare]
         self._ends, self._unleased = [], SpanSet()
         return Wanted(file_wants=tuple(wants), file_ends=ends)
+
+    def _lead_steps(self, outlook: Outlook) -> int:
+        """Return the lead. It grows with the steps taken, so that one reader cannot hold most of a small corpus."""
+        return max(min(outlook.lead_steps, outlook.steps_left // 2, self._num_steps // 8), _MIN_LEAD_STEPS)
 
     def _hold(self, lease: ShardLease) -> None:
         assert lease.reader is not None
@@ -193,7 +197,3 @@ class FileStock(Stock):
                     count -= size_of([span])
         self._unleased.add(window)
         self._hold(spare.lease.within(window))
-
-
-def _lead_steps(outlook: Outlook) -> int:
-    return max(min(outlook.lead_steps, outlook.steps_left), _MIN_LEAD_STEPS)
