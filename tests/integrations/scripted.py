@@ -93,6 +93,9 @@ class ScriptedLearner:
     def update_files(self, files):
         self.files.update(files)
 
+    def report_examples(self, report):
+        return True
+
     def starts_over(self):
         return False
 

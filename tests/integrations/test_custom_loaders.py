@@ -25,7 +25,7 @@ from hf_diloco import shard_dataset
 from hf_diloco.core.data_records import DataPlan
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.sequential import StreamReader
-from hf_diloco.data.sources.fingerprint import table_fingerprints
+from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.data.sources.inspection import NotDistributableError, source_of
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.samplers import reseed
@@ -238,7 +238,6 @@ def test_checks_differ_if_learners_shuffle_their_data_between_epochs(is_shuffled
     assert (checks[0] != checks[1]) == is_shuffled
 
 
-@pytest.mark.filterwarnings("ignore:The data of learners")
 def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog):
     run = run(expected_learners=2, min_quorum=2)
     trainers = [
@@ -275,8 +274,8 @@ def dispatched(kind, rows=ROWS, **options):
     return DataLoaderDispatcher(OwnBatches(rows), batch_size=None, **options)
 
 
-def read_stream(source, *spans):
-    reader = StreamReader(source, DataPlan(source.spec))
+def read_stream(source, *spans, epoch_ends=()):
+    reader = StreamReader(source, DataPlan(source.spec, epoch_ends))
     reader.queue.extend(spans)
     read = []
     while reader.queue:
@@ -448,6 +447,6 @@ def test_fingerprint_ignores_float_rounding_errors():
         values = np.random.default_rng(0).normal(size=(40, 3, 5)) * scale
         return datasets.Dataset.from_dict({"scalar": values[:, 0, 0], "list": values[:, 0], "matrix": values})
 
-    first, nearly, other = (table_fingerprints(make(scale)) for scale in (1, 1 + 1e-15, 1.1))
+    first, nearly, other = (probe_table(make(scale)).fingerprints for scale in (1, 1 + 1e-15, 1.1))
     assert first.current == nearly.current != other.current
-    assert table_fingerprints([{"x": [0.1, 0.25]}]).alias == "1e449a57c5c6", "as stored by earlier builds"
+    assert probe_table([{"x": [0.1, 0.25]}]).fingerprints.alias == "1e449a57c5c6", "as stored by earlier builds"

@@ -2,20 +2,23 @@
 
 import itertools
 import random
+import threading
 from collections import Counter
+from functools import partial
 from types import SimpleNamespace
 
 import datasets
 import pytest
 import torch
 from accelerate import Accelerator
+from children import DEADLINE_SECONDS
 from tokenizers import Tokenizer, models
 from torch.utils.data import DataLoader, IterableDataset
 from trainers import Recorder, make_model, make_trainer
 from transformers import PreTrainedTokenizerFast
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
-from hf_diloco.data.sources.fingerprint import stream_fingerprint, table_fingerprint
+from hf_diloco.data.sources.fingerprint import table_fingerprint
 from hf_diloco.errors import ConfigError
 
 pytestmark = pytest.mark.fast
@@ -282,6 +285,22 @@ def test_epoch_loop_completes_all_epochs(run, make, length):
     assert len(list(loop.loader)) == 5, "the dataloader is its own again"
 
 
+@pytest.mark.filterwarnings("ignore:Learner . ran out of epochs")
+@pytest.mark.parametrize("num_files", [1, 8])
+def test_one_pass_over_a_stream_is_one_pass_of_the_run(run, num_files):
+    def train(loop):
+        with loop.diloco:
+            for number, batch in enumerate(loop.loader):
+                if number == 0:
+                    started.wait(DEADLINE_SECONDS)
+                read.extend(loop.train_on(batch))
+
+    run, started, read = run(expected_learners=2), threading.Barrier(2), []
+    loops = [Loop(run, who, stream(256, num_files), total_steps=1000) for who in range(2)]
+    run.train(*(SimpleNamespace(train=partial(train, loop)) for loop in loops))
+    assert sorted(read) == list(range(256))
+
+
 @pytest.mark.parametrize("by_hand", [False, True])
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_skipping_batches_on_resume_loses_no_data(run, tmp_path, monkeypatch, by_hand, is_sharded):
@@ -335,19 +354,6 @@ def test_fingerprint_depends_only_on_content(tmp_path):
     assert first == second != other
     assert len({table_fingerprint([SimpleNamespace(texts=[text])]) for text in "aab"}) == 2
     assert torch.equal(state, torch.get_rng_state())
-
-
-def test_fingerprint_does_not_consume_single_pass_stream():
-    class Once(IterableDataset):
-        def __init__(self):
-            self.rows = iter(range(5))
-
-        def __iter__(self):
-            yield from self.rows
-
-    data = Once()
-    assert stream_fingerprint(data) is None
-    assert list(data) == [0, 1, 2, 3, 4]
 
 
 def test_trainer_logs_the_requested_number_of_epochs(run, monkeypatch):

@@ -197,6 +197,15 @@ class DataRequest(DataReport):
 
 
 @dataclass(frozen=True, kw_only=True)
+class TrainedExamples:
+    """Reports a sample of the examples that a learner has trained on since its previous report."""
+
+    digests: tuple[int, ...]  # all those that are below the limit
+    limit: int
+    is_verified: bool = False  # it leases data that the syncer does not shuffle, and a position determines the example
+
+
+@dataclass(frozen=True, kw_only=True)
 class Leaving:
     """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
 
@@ -404,7 +413,7 @@ class ShardControl:
 
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
-    | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease
+    | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | TrainedExamples
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
     | ShardRoutes | Attach | Attached | ShardControl

@@ -59,6 +59,7 @@ class TokenCounter:
     """
 
     def __init__(self, model: nn.Module) -> None:
+        self.on_inputs: Callable[[Mapping[str, Any]], None] | None = None  # receives each counted batch
         self._model = model
         self._is_encoder_decoder = bool(getattr(getattr(model, "config", None), "is_encoder_decoder", False))
         self._main_input = getattr(model, "main_input_name", None) or "input_ids"
@@ -119,6 +120,8 @@ class TokenCounter:
             inputs = next((value for value in (*args, *kwargs.values()) if isinstance(value, Mapping)), kwargs)
         elif args and isinstance(args[0], Mapping):
             inputs = {**args[0], **kwargs}
+        if self.on_inputs is not None:
+            self.on_inputs(inputs)
         mask, ids, embeddings = (inputs.get(name) for name in ("attention_mask", "input_ids", "inputs_embeds"))
         if isinstance(mask, Tensor) and mask.dim() == 2:
             self._add(mask.sum(dtype=torch.int64))

@@ -71,6 +71,8 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     lines = [local_save_warning(result.local_saves)] if result.local_saves else []
     if num_skipped(status):
         lines += [f"Some data was skipped: {dataset}" for dataset in status.coverage]
+    if status.overlap and status.overlap.unexplained:
+        lines.append(status.overlap.warning())
     if not result.finished:
         return lines
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]

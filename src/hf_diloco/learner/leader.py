@@ -284,6 +284,12 @@ class Leader(Rank):
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
 
+    def report_examples(self, report: ms.TrainedExamples) -> bool:
+        """Queue a report for the syncer. Return False without doing so if the connection is down."""
+        if is_up := self._exchange.progress.link.is_up:
+            self._exchange.send(report)
+        return is_up
+
     def _replay_paused(self) -> Control:
         """Check whether a replay of the event tape is still paused to process the events of the current step."""
         self._exchange.check()

@@ -9,11 +9,25 @@ from __future__ import annotations
 import hashlib
 import os
 import random
+from collections.abc import Iterable
+from typing import Any
 
 import numpy as np
 import torch
 
+from hf_diloco.data.sources.generators import branch
+
 REPLAY_KEEPS_SEED = "HF_DILOCO_REPLAY_KEEPS_SEED"  # set by a replay if the recorded process was not reseeded
+
+
+def reseed_dataset(generators: Iterable[Any], learner_id: int, global_step: int) -> None:
+    """Reseed the generators that a dataset holds, except on learner 0 at the start of a run.
+
+    A checkpoint does not restore them, so the step keeps a resumed learner from repeating its first draws.
+    """
+    if (learner_id or global_step) and not os.environ.get(REPLAY_KEEPS_SEED):
+        for generator in generators:
+            branch(generator, (learner_id, global_step))
 
 
 class LearnerRandomness:

@@ -23,6 +23,7 @@ from hf_diloco.monitoring.formatting import (
     mirror_line,
     network_line,
     note,
+    overlap_line,
     shorter,
     start_gate,
     steps_line,
@@ -112,6 +113,7 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
         lines += coverage_lines(status)[:_MAX_DATASETS]
         if len(status.coverage) > _MAX_DATASETS:
             lines.append(f"data: and {len(status.coverage) - _MAX_DATASETS} more (see status --json)")
+        lines.append(overlap_line(status))
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []

@@ -32,7 +32,8 @@ def plain_lines(status: StatusLike) -> list[str]:
     status = as_status(status)
     details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
-    return _below_headline(status, [*details, *learners, departed_line(status), *coverage_lines(status)])
+    data = [*coverage_lines(status), overlap_line(status)]
+    return _below_headline(status, [*details, *learners, departed_line(status), *data])
 
 
 def brief_lines(status: Status) -> list[str]:
@@ -102,6 +103,11 @@ def _unavailable_shards(status: Status) -> str:
 def coverage_lines(status: Status) -> list[str]:
     """Format one line per dataset with the numbers of trained, repeated and unread examples."""
     return [f"data: {dataset}" for dataset in sorted(status.coverage, key=lambda one: one.learner_ids)]
+
+
+def overlap_line(status: Status) -> str:
+    """Format the measured share of repeated examples, or return an empty string if none has been sampled."""
+    return f"measured: {status.overlap}" if status.overlap else ""
 
 
 def num_skipped(status: Status) -> int:

@@ -27,7 +27,7 @@ from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
-from hf_diloco.syncer.admission import RunSpec, unsharded_data_warning
+from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.constants import ConstantsService
 from hf_diloco.syncer.data import Distribution
@@ -44,6 +44,7 @@ from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.mirror.background import Mirror
+from hf_diloco.syncer.overlap import OverlapCheck
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.recovery import recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
@@ -88,11 +89,11 @@ class RunCoordinator:
         self.num_restarts = 0  # of the syncer, after it died
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape, run_directory.path)
+        self._overlap = OverlapCheck(links, tape, self.data.coverage)
         self._evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
-        self._unsharded: set[int] = set()  # learners that may all be reading the same data
         self._run_key_prefix = ""
         with contextlib.suppress(OSError):  # a full disk must not prevent a resume
             rollback = last_rollback(run_directory)  # results from before it are obsolete
@@ -129,6 +130,7 @@ class RunCoordinator:
             merges = read_history(directory.tape).merges
             self.ledger.recount(merges)
             self.data.restore(DataState(), read_events(directory.tape), merges)
+        self._overlap.restore(saved.facts.trained_sample)
         self._updates.detector.restore(saved.facts.norms, recovery.norms())
         self._lost_until = recovery.lost_until
         return recovery.protocol
@@ -172,13 +174,6 @@ class RunCoordinator:
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
         run_key = self._run_key_prefix and f"{self._run_key_prefix}/{self.run_spec.num_epochs or welcome.total_steps}"
         self._links.send(to_welcome, replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key))
-        if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
-            self._unsharded.add(learner_id)
-            if len(self._unsharded) == 2:
-                who = sorted(self._unsharded)
-                text = unsharded_data_warning(*who)
-                self._tape.warn(text, who)
-                self._links.send(who, ms.Notice(text=text))
         self._shards.open_session(learner_id)
         self._handle(learner_id, hello)
 
@@ -190,7 +185,6 @@ class RunCoordinator:
     def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
-            self._unsharded.discard(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
         logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
         self._tape.record(
@@ -234,6 +228,8 @@ class RunCoordinator:
                 self._evaluations.request_if_due(self.outer_step)
             case ms.DataReport():
                 self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
+            case ms.TrainedExamples():
+                self._overlap.take(learner_id, message)
             case ms.Evaluated():
                 self._evaluations.record(learner_id, message, self.outer_step)
             case ms.Update():
@@ -421,6 +417,7 @@ class RunCoordinator:
             data=self.data.snapshot(),
             coverage=self.data.coverage(),
             num_restarts=self.num_restarts,
+            trained_sample=self._overlap.snapshot(),
         )
 
     def save(self) -> None:
@@ -435,6 +432,7 @@ class RunCoordinator:
             self.ledger.end()
             self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
+        self._overlap.measure()
         if warning := self.initial_model.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
@@ -467,6 +465,7 @@ class RunCoordinator:
         steps_left = self.run_spec.config.total_steps - self.outer_step
         status = self.ledger.status(members, now)
         status.coverage = self.data.coverage()
+        status.overlap = self._overlap.latest
         for learner in status.learners:
             if (reason := self._evictions.reasons.get(learner.learner_id)) is not None:
                 learner.evicted, learner.note = True, f"evicted: {reason}"

@@ -5,8 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from array import array
-from collections.abc import Iterator, Mapping
-from itertools import compress
+from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
 
@@ -14,7 +13,8 @@ import datasets
 import torch
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.partition.assignment import shard_mask, shard_positions
+from hf_diloco.data.partition.assignment import shard_positions
+from hf_diloco.data.partition.iterables import IterablePartition
 from hf_diloco.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -29,6 +29,7 @@ def shard_dataset(
     num_shards: int | None = None,
     shard: int | None = None,
     by_files: bool = False,
+    by_content: bool | None = None,
     plugin: DiLoCoPlugin | None = None,
 ) -> Any:
     """Return this learner's fixed shard of a training set.
@@ -38,14 +39,17 @@ def shard_dataset(
     use a fixed seed if you shuffle it before calling this function.
 
     Args:
-        dataset: A ``datasets.Dataset``, a ``datasets.IterableDataset``, or a map-style or iterable torch dataset. An
-            iterable torch dataset must yield the same order on all learners, with the same number of workers.
+        dataset: A ``datasets.Dataset``, a ``datasets.IterableDataset``, or a map-style or iterable torch dataset.
         num_shards: The number of shards. It must be the same on all learners and should be at least the number of
             learners. Defaults to ``HF_DILOCO_NUM_SHARDS``.
         shard: Index of the shard to return, with or without a syncer. Defaults to the learner id modulo ``num_shards``.
         by_files: Whether to assign whole files of a ``datasets.IterableDataset`` to each shard, so that a learner only
             downloads its own files. Use this only if the files are similar in size and content. By default, each
             learner reads every file and keeps only its own examples.
+        by_content: Whether to divide an iterable torch dataset by a hash of each example, or of its ``"__key__"``,
+            which works in any order. If False, it is divided by position, which needs the same order and the same
+            numbers of ranks and workers on all learners. By default, positions are used unless data distribution is
+            enabled and finds that the order differs between two reads.
         plugin: The learner's settings. Defaults to ``DiLoCoPlugin()``, which reads the environment.
 
     Returns:
@@ -54,7 +58,7 @@ def shard_dataset(
 
     Raises:
         ConfigError: ``num_shards`` is not set, an argument is out of range, a map-style dataset has fewer examples
-            than shards, or ``by_files`` cannot be applied.
+            than shards, or ``by_files`` or ``by_content`` cannot be applied.
         TypeError: ``dataset`` is not one of the supported types.
 
     Example:
@@ -76,11 +80,11 @@ def shard_dataset(
             raise ConfigError(
                 f"shard={shard!r} is out of range; with num_shards={num_shards} it must be 0 to {num_shards - 1}."
             )
-        return _select_shard(dataset, num_shards, shard, by_files)
+        return _select_shard(dataset, num_shards, shard, by_files, by_content)
 
     assert plugin.learner_id is not None  # DiLoCoPlugin requires one with a syncer
     shard = plugin.learner_id % num_shards
-    result = _select_shard(dataset, num_shards, shard, by_files)
+    result = _select_shard(dataset, num_shards, shard, by_files, by_content)
     if plugin.learner_id >= num_shards:
         logger.warning(
             "[learner %d] reads shard %d, as learner %d does, because there are more learners than shards "
@@ -101,11 +105,6 @@ def num_shards_of(plugin: DiLoCoPlugin) -> int | None:
     return _divided.get((plugin.syncer, plugin.learner_id))
 
 
-def unsharded(dataset: Any) -> Any:
-    """Return the iterable torch dataset that :func:`shard_dataset` wrapped, or else ``dataset`` itself."""
-    return unsharded(dataset.dataset) if isinstance(dataset, _IterableShard) else dataset
-
-
 def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
     """Derive a per-learner seed for shuffling the data.
 
@@ -118,7 +117,13 @@ def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
     return int.from_bytes(digest, "big") % 2**31
 
 
-def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool) -> Any:
+def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool, by_content: bool | None) -> Any:
+    is_iterable = isinstance(dataset, torch.utils.data.IterableDataset)
+    if by_content and (isinstance(dataset, datasets.IterableDataset) or not is_iterable):
+        raise ConfigError(
+            f"by_content=True needs a PyTorch IterableDataset, got {type(dataset).__module__}.{type(dataset).__name__}."
+            " Remove by_content, and seed any shuffle that comes before shard_dataset."
+        )
     if isinstance(dataset, datasets.IterableDataset):
         # Imported here so that a change in the internals of datasets can only affect streams.
         from hf_diloco.data.partition.streams import shard_stream
@@ -129,21 +134,9 @@ def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool) -> 
             f"by_files=True needs a datasets.IterableDataset, got {type(dataset).__name__}. Remove by_files, or load "
             "the dataset with streaming=True."
         )
-    if isinstance(dataset, torch.utils.data.IterableDataset):
-        return _IterableShard(dataset, num_shards, shard)
+    if is_iterable:
+        return IterablePartition(dataset, num_shards, shard, by_content)
     return _map_style_shard(dataset, num_shards, shard)
-
-
-class _IterableShard(torch.utils.data.IterableDataset[Any]):
-    """One shard of an iterable dataset. The dataset must yield the same examples in the same order on all learners."""
-
-    def __init__(self, dataset: torch.utils.data.IterableDataset[Any], num_shards: int, shard: int) -> None:
-        self.dataset = dataset
-        self._num_shards = num_shards
-        self._shard = shard
-
-    def __iter__(self) -> Iterator[Any]:
-        return compress(self.dataset, shard_mask(self._num_shards, self._shard))
 
 
 def _map_style_shard(dataset: Any, num_shards: int, shard: int) -> Any:

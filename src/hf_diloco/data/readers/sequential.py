@@ -89,6 +89,19 @@ class StreamReader:
     def _start(self, epoch: int) -> None:
         # A DataLoader draws its workers' seed from the global generator. Draw too, to keep the script's random numbers.
         torch.empty((), dtype=torch.int64).random_()
+        if epoch <= self._epoch:
+            self._examples = iter(())  # lets the stream clean up before its state is restored
+        if self._source.passes is None:
+            self._start_pass(epoch)
+        else:
+            self._source.passes.go_to(epoch, self._start_pass, self._finish_pass)
+
+    def _finish_pass(self) -> None:
+        with self._randomness:
+            for _ in self._examples:
+                pass
+
+    def _start_pass(self, epoch: int) -> None:
         self._epoch, self._randomness = epoch, PrivateRandomness(self._spec.seed + epoch)
         with self._randomness:
             if set_epoch := self._source.set_epoch or getattr(self._source.dataset, "set_epoch", None):

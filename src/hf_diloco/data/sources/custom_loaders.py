@@ -10,10 +10,13 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from hf_diloco.core.data_records import DataSpec
-from hf_diloco.data.sources.fingerprint import is_one_shot, seeded, stream_fingerprint, table_fingerprint
+from hf_diloco.data.sources.batch_stream import as_stream
+from hf_diloco.data.sources.dataset_state import DatasetState
+from hf_diloco.data.sources.fingerprint import probe_table, seeded
+from hf_diloco.data.sources.probe import holds_consumable, probe_stream
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
 from hf_diloco.data.sources.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
 from hf_diloco.data.sources.source import Source, with_batches
@@ -67,15 +70,18 @@ def sampler_source(
     epoch_size = (sum(map(len, batches)) if size else len(batches)) * (num_ranks if is_per_rank else 1)
     if getattr(sampler, "drop_last", False) and size and epoch_size > batch_size:
         epoch_size -= epoch_size % batch_size
+    probe = probe_table(loader.dataset)
     source = Source(
         dataset=loader.dataset,
         loader=loader,
-        spec=DataSpec(table_fingerprint(loader.dataset), "sampler", epoch_size, batch_size * batches_per_step, seed),
+        spec=DataSpec(probe.fingerprints.current, "sampler", epoch_size, batch_size * batches_per_step, seed),
         batch_size=batch_size,
         rank=rank,
         num_ranks=num_ranks,
         order=replace(order, batch_size=size),
         first_items=first_items(start),
+        generators=probe.generators,
+        is_stable=probe.is_stable,
     )
     stride = 1 if is_per_rank or is_split else num_ranks
     num_repeats = _num_repeats(batches[::stride])
@@ -87,12 +93,29 @@ def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:
     """Return whether a DataLoader subclass yields one batch for each batch of its sampler."""
     if type(loader).__iter__ is DataLoader.__iter__:
         return True
+    state = DatasetState(loader.dataset)
     with seeded(0):
         batches = read_batches(copy_for_epoch(sampler, 0, 0), 1)
         pending = _Probe(batches)
         probe = with_batches(loader, pending)
         vars(probe).update(num_workers=0, persistent_workers=False, timeout=0, pin_memory=False)
-        return len(list(itertools.islice(probe, 2))) == len(batches) and pending.was_read
+        num_yielded = len(list(itertools.islice(probe, 2)))
+    state.restore_generators()
+    return num_yielded == len(batches) and pending.was_read
+
+
+def without_position(loader: Any) -> Any:
+    """Return a copy of a stateful dataloader that starts at the beginning. Return any other loader as it is.
+
+    The syncer keeps the position in the data. If we read through the script's own loader, its ``state_dict()`` would
+    hold a second position, which would shift the data of a learner that resumes from it.
+    """
+    if not isinstance(loader, DataLoader) or not hasattr(loader, "state_dict"):
+        return loader
+    loader = copy.copy(loader)
+    if hasattr(loader, "next_iter_state"):  # torchdata, which opens an iterator as soon as its state is requested
+        vars(loader).update(_iterator=None, _initial_iter_for_state_dict=False, next_iter_state=None)
+    return loader
 
 
 def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
@@ -102,16 +125,18 @@ def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
         NotDistributableError: The iterable does not yield the same batches each time it is iterated over.
         ConfigError: The iterable is empty.
     """
-    holders = (loader, getattr(loader, "dataset", None))
-    dataset = (_SizedBatches if _has_length(loader) else _Batches)(loader)
-    if any(map(is_one_shot, holders)) or not (fingerprint := stream_fingerprint(dataset)):
-        raise NotDistributableError(f"the {type(loader).__name__} does not yield the same batches each time it is read")
+    if holds_consumable(loader):
+        raise NotDistributableError(f"the {type(loader).__name__} reads from an open file or a queue")
+    dataset = as_stream(loader)
+    probe = probe_stream(dataset, may_shuffle=False)
     return Source(
         dataset=dataset,
         loader=DataLoader(dataset, collate_fn=itemgetter(0)),
         spec=DataSpec("batches", "stream", len(dataset) if isinstance(dataset, Sized) else None, batches_per_step),
         batch_size=1,
-        first_items=(fingerprint,),
+        first_items=(probe.fingerprints.current,),
+        passes=probe.passes,
+        generators=probe.generators,
     )
 
 
@@ -143,13 +168,6 @@ def _group_size(batches: list[Any]) -> int:
     return group_size
 
 
-def _has_length(loader: Any) -> bool:
-    try:
-        return len(loader) >= 0
-    except TypeError:
-        return False
-
-
 class _Probe(list[Any]):
     """A batch sampler that records whether it was iterated over."""
 
@@ -158,25 +176,3 @@ class _Probe(list[Any]):
     def __iter__(self) -> Iterator[Any]:
         self.was_read = True
         return super().__iter__()
-
-
-class _Batches(IterableDataset[Any]):
-    """Wraps a dataloader as an iterable dataset that yields whole batches."""
-
-    def __init__(self, loader: Any) -> None:
-        self.loader = loader
-
-    def __copy__(self) -> _Batches:
-        return type(self)(copy.copy(self.loader))
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.loader)
-
-    def set_epoch(self, epoch: int) -> None:
-        if hasattr(self.loader, "set_epoch"):
-            self.loader.set_epoch(epoch)
-
-
-class _SizedBatches(_Batches):
-    def __len__(self) -> int:
-        return len(self.loader)

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import random
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from functools import partial
-from itertools import islice
 from typing import Any, NamedTuple
 
 import datasets
 import numpy as np
 import torch
 
-from hf_diloco.data.partition.datasets import unsharded
 from hf_diloco.data.readers.read_errors import is_environment_error
-from hf_diloco.errors import ConfigError
+from hf_diloco.data.sources.dataset_state import DatasetState
 
-_NUM_SAMPLES = 32
+NUM_SAMPLES = 32
 
 
 class Fingerprints(NamedTuple):
@@ -27,22 +24,36 @@ class Fingerprints(NamedTuple):
 
     current: str
     alias: str  # computed with unrounded Python floats, as in earlier builds; empty if equal to `current`
-    starts_with_copies: bool = False  # the first two examples of a stream are equal
+
+
+class TableProbe(NamedTuple):
+    """What a sample of the examples of a map-style dataset shows."""
+
+    fingerprints: Fingerprints
+    is_stable: bool  # an index gives the same example each time
+    generators: tuple[Any, ...]  # of the dataset's own, that it draws from to make an example
 
 
 def table_fingerprint(dataset: Any) -> str:
     """Fingerprint a map-style dataset, ignoring columns that differ between reads, such as augmented images."""
-    return table_fingerprints(dataset).current
+    return probe_table(dataset).fingerprints.current
 
 
-def table_fingerprints(dataset: Any) -> Fingerprints:
-    """Compute the fingerprint of a map-style dataset in both the current and the legacy format."""
+def probe_table(dataset: Any) -> TableProbe:
+    """Read a sample of a map-style dataset twice, and undo any effect of that on the examples that it returns."""
     if isinstance(dataset, datasets.Dataset):
         dataset = dataset.with_format(None)
     size = len(dataset)
-    indices = sorted({(size - 1) * sample // (_NUM_SAMPLES - 1) for sample in range(_NUM_SAMPLES)})
-    first, second = (_digests(_readable(dataset, indices), seed=0) for _ in range(2))
-    return _combine(size, {key: digest for key, digest in first.items() if second.get(key) == digest})
+    indices = sorted({(size - 1) * sample // (NUM_SAMPLES - 1) for sample in range(NUM_SAMPLES)})
+    state = DatasetState(dataset)
+    first, second = (column_digests(_readable(dataset, indices), seed=0) for _ in range(2))
+    generators = tuple(state.used_generators())
+    if first == second:  # whatever else has changed is a cache
+        state.restore_generators()
+    else:
+        state.restore()
+    stable = {key: digest for key, digest in first.items() if second.get(key) == digest}
+    return TableProbe(combine(size, stable), first == second, generators)
 
 
 def _readable(dataset: Any, indices: list[int]) -> Iterator[Any]:
@@ -57,75 +68,19 @@ def _readable(dataset: Any, indices: list[int]) -> Iterator[Any]:
             has_failed = True
 
 
-def stream_fingerprint(dataset: Any) -> str | None:
-    """Fingerprint an iterable dataset by hashing its first examples. Return None if its order is not reproducible.
-
-    Raises:
-        ConfigError: The dataset is empty.
-    """
-    fingerprints = stream_fingerprints(dataset, may_shuffle=False)
-    return fingerprints.current if fingerprints else None
+def columns_of(example: Any) -> dict[str, Any]:
+    """Return the values of an example by name. Anything but a mapping or a tuple is a single column."""
+    columns = dict(enumerate(example)) if isinstance(example, tuple) else example
+    return {str(name): value for name, value in columns.items()} if isinstance(columns, Mapping) else {"": example}
 
 
-def stream_fingerprints(
-    dataset: Any, *, is_reproducible: bool = False, may_shuffle: bool = True
-) -> Fingerprints | None:
-    """Compute the current and legacy fingerprints of an iterable dataset, or None if it is not reproducible.
-
-    The first examples are read twice to find out, unless ``is_reproducible`` is set. With ``may_shuffle``, a stream may
-    draw its order from the global generators when a pass starts. One that draws for every example is a random sampler,
-    whose learners need no common order.
-    """
-    if is_one_shot(dataset):
-        return None
-    is_seeded = isinstance(dataset, datasets.IterableDataset)
-    head = _Head(dataset)
-    first = _digests(iter(head), 0)
-    seed = 0 if is_seeded or (may_shuffle and not head.keeps_drawing) else 1
-    second = first if is_reproducible else _digests(iter(_Head(dataset)), seed)
-    if not first:
-        raise ConfigError("The training stream is empty. Check its data files and any filter(), skip() or take().")
-    if first != second:
-        return None
-    return _combine(dataset.num_shards if is_seeded else 0, first)._replace(starts_with_copies=head.starts_with_copies)
-
-
-def is_one_shot(iterable: Any) -> bool:
-    """Return whether an iterable is or holds an iterator, in which case reading it would consume its items."""
-    iterable = unsharded(iterable)
-    return any(isinstance(value, Iterator) for value in (iterable, *getattr(iterable, "__dict__", {}).values()))
-
-
-class _Head:
-    """Yields the first examples of a stream, and observes how they come about."""
-
-    def __init__(self, dataset: Any) -> None:
-        self.keeps_drawing = False  # the global generators were used for most examples
-        self.starts_with_copies = False
-        self._dataset = dataset
-
-    def __iter__(self) -> Iterator[Any]:
-        if isinstance(self._dataset, datasets.IterableDataset):
-            self._dataset.set_epoch(0)
-        states: list[bytes] = []
-        contents = []
-        for example in islice(copy.copy(self._dataset), _NUM_SAMPLES):  # the original may count its epochs in __iter__
-            states.append(content_of([hash(random.getstate()), np.random.get_state(), torch.get_rng_state()], True))
-            if len(states) <= 2:
-                contents.append(content_of(example))
-            yield example
-        self.keeps_drawing = 2 * len(set(states)) > len(states) > 1
-        self.starts_with_copies = len(contents) == 2 and contents[0] == contents[1]
-
-
-def _digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
+def column_digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
     """Return two hashes per column, with rounded and with exact floats, keyed by ``(column_name, is_exact)``."""
     digests: dict[tuple[str, bool], bytes] = {}
     with seeded(seed):
         for example in examples:
-            columns = dict(enumerate(example)) if isinstance(example, tuple) else example
-            for name, value in columns.items() if isinstance(columns, Mapping) else [("", columns)]:
-                for key in ((str(name), False), (str(name), True)):
+            for name, value in columns_of(example).items():
+                for key in ((name, False), (name, True)):
                     digests[key] = hashlib.blake2b(digests.get(key, b"") + content_of(value, key[1])).digest()
     return digests
 
@@ -180,7 +135,9 @@ def _is_plain(value: Any) -> bool:
     return isinstance(value, str | int | float | torch.Tensor | np.ndarray)
 
 
-def _combine(size: int, digests: Mapping[tuple[str, bool], bytes]) -> Fingerprints:
+def combine(size: int, digests: Mapping[tuple[str, bool], bytes]) -> Fingerprints:
+    """Build the fingerprints of a dataset from its size and its :func:`column_digests`."""
+
     def name(exact: bool) -> str:
         columns = sorted((column, digest) for (column, is_exact), digest in digests.items() if is_exact == exact)
         return hashlib.blake2b(repr((size, columns)).encode(), digest_size=6).hexdigest()

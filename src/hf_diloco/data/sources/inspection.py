@@ -28,11 +28,18 @@ from torch.utils.data import (
 )
 
 from hf_diloco.core.data_records import DataSpec, Order
-from hf_diloco.data.sources.custom_loaders import batch_stream_source, follows_its_sampler, sampler_source
-from hf_diloco.data.sources.fingerprint import table_fingerprints
+from hf_diloco.data.partition.iterables import use_content_by_default
+from hf_diloco.data.sources.custom_loaders import (
+    batch_stream_source,
+    follows_its_sampler,
+    sampler_source,
+    without_position,
+)
+from hf_diloco.data.sources.fingerprint import probe_table
+from hf_diloco.data.sources.probe import UnorderedStreamError
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.data.sources.source import Source
-from hf_diloco.data.sources.streams import described
+from hf_diloco.data.sources.streams import described, without_rank_split
 from hf_diloco.errors import ConfigError
 
 __all__ = ["NotDistributableError", "source_of"]
@@ -51,6 +58,14 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         NotDistributableError: The data cannot be distributed without changing how the dataloader samples it.
         ConfigError: The dataset is too small for a single batch.
     """
+    try:
+        return _inspect(loader, accelerator, batches_per_step, stream)
+    except UnorderedStreamError:
+        use_content_by_default(getattr(loader, "dataset", loader))
+        raise
+
+
+def _inspect(loader: Any, accelerator: Accelerator, batches_per_step: int, stream: Any) -> Source:
     # Ranks that hold parts of one model read the same batches.
     group_size = getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1)
     rank = accelerator.process_index // group_size
@@ -61,6 +76,7 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
             source = _prepared_source(loader, batches_per_step, rank, num_ranks, stream)
         device = getattr(loader, "device", accelerator.device)
         return replace(source, device=device, non_blocking=accelerator.non_blocking)
+    loader = without_position(loader)
     if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
         sampler = _sampler_of(loader)
         if follows_its_sampler(loader, sampler):
@@ -91,7 +107,7 @@ def _after_rank_zero(process_index: int) -> Iterator[None]:
 def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int, stream: Any) -> Source:
     if type(loader).__iter__ not in (DataLoaderShard.__iter__, DataLoaderDispatcher.__iter__):
         raise NotDistributableError(f"the dataloader is a {type(loader).__name__}")
-    base, dataset = loader.base_dataloader, loader.dataset
+    base, dataset = without_position(loader.base_dataloader), loader.dataset
     batches = _sampler_of(base)
     is_split = getattr(loader, "split_batches", False)
     if isinstance(batches, BatchSamplerShard):
@@ -101,7 +117,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         batches = batches.batch_sampler
     is_standard = base.batch_sampler is not None and type(batches).__iter__ is BatchSampler.__iter__
     if isinstance(dataset, IterableDataset):
-        if not is_standard:
+        if base.batch_sampler is None:  # a stream cannot have a batch sampler of its own
             return _own_batches_source(loader, batches_per_step, rank, num_ranks)
     elif not is_standard or _order_of(batches.sampler) is None or len(batches.sampler) != len(dataset):
         source = sampler_source(
@@ -111,7 +127,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
     batch_size = batches.batch_size * (1 if is_split else num_ranks)
     if isinstance(dataset, IterableDataset):
         dataset = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
-        dataset = dataset if stream is None else stream
+        dataset = without_rank_split(dataset if stream is None else stream, rank, num_ranks)
         spec = DataSpec("", "stream", None, batch_size * batches_per_step)
         spec = spec._replace(num_workers=loader.num_workers, worker_batch_size=batches.batch_size)
     else:
@@ -126,7 +142,13 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         num_ranks=num_ranks,
         lengths=batches.sampler.lengths if spec.order == "by_length" else (),
     )
-    return described(source) if spec.order == "stream" else source
+    return described(source) if spec.order == "stream" else _described_table(source)
+
+
+def _described_table(source: Source) -> Source:
+    probe = probe_table(source.dataset)
+    spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias)
+    return replace(source, spec=spec, generators=probe.generators, is_stable=probe.is_stable)
 
 
 def _own_batches_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int) -> Source:
@@ -136,7 +158,7 @@ def _own_batches_source(loader: Any, batches_per_step: int, rank: int, num_ranks
     try:
         if hasattr(loader.dataset, "set_epoch"):  # for the fingerprint; Accelerate sets it again before each pass
             loader.dataset.set_epoch(0)
-        source = batch_stream_source(loader.base_dataloader, batches_per_step)
+        source = batch_stream_source(without_position(loader.base_dataloader), batches_per_step)
     except Exception as error:
         if rank == 0:
             raise
@@ -175,8 +197,7 @@ def _table_spec(dataset: Any, batches: BatchSampler, batch_size: int, batches_pe
         )
     generator = getattr(sampler, "generator", None) or torch.default_generator
     seed = getattr(sampler, "initial_seed", generator.initial_seed()) % 2**48
-    name, alias, _ = table_fingerprints(dataset)
-    return DataSpec(name, order, size, batch_size * batches_per_step, seed, alias=alias)
+    return DataSpec("", order, size, batch_size * batches_per_step, seed)
 
 
 def _order_of(sampler: Any) -> Order | None:

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from hf_diloco.core.data_records import DataSpec
 from hf_diloco.data.readers.files.split_stream import SplitStream
+from hf_diloco.data.sources.passes import Passes
 from hf_diloco.data.sources.sampler_order import SamplerOrder
 
 _T = TypeVar("_T")
@@ -36,6 +37,9 @@ class Source:
     split: SplitStream | None = None  # of a stream whose shards can be read separately
     why_unsplit: str = ""  # for any other stream of examples
     set_epoch: Callable[[int], None] | None = None  # of a stream, if the dataset's own method is not enough
+    passes: Passes | None = None  # of a stream whose order depends on its earlier passes
+    generators: tuple[Any, ...] = ()  # of the dataset's own, that it draws its examples from
+    is_stable: bool = True  # a position holds the same example each time it is read
     device: Any = None
     non_blocking: bool = False
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps

@@ -6,14 +6,17 @@ import copy
 from collections.abc import Sized
 from dataclasses import replace
 from itertools import islice, takewhile
+from typing import Any
 
+import datasets
 import torch
 
 from hf_diloco.core.data_records import ShardList
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
-from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded, stream_fingerprints
-from hf_diloco.data.sources.samplers import NotDistributableError
+from hf_diloco.data.sources.dataset_state import DatasetState
+from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded
+from hf_diloco.data.sources.probe import StreamProbe, probe_stream
 from hf_diloco.data.sources.source import Source
 
 _FAMILY = "shards"  # streams are told apart by their shards, so that their preprocessing may change
@@ -34,23 +37,44 @@ def described(source: Source) -> Source:
         source = _with_shards(source)
     except NotSplittableError as error:
         source = replace(source, why_unsplit=str(error))
-    if (fingerprints := _fingerprints(source)) is None:
-        raise NotDistributableError("the stream does not yield the same examples each time it is read")
-    source = replace(source, spec=source.spec._replace(dataset=fingerprints.current, alias=fingerprints.alias))
-    return _with_repetition(source) if fingerprints.starts_with_copies and _may_repeat(source) else source
+    probe = _probe(source)
+    spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias)
+    source = replace(source, spec=spec, passes=probe.passes, generators=probe.generators)
+    return _with_repetition(source) if probe.starts_with_copies and _may_repeat(source) else source
 
 
-def _fingerprints(source: Source) -> Fingerprints | None:
+def without_rank_split(dataset: Any, rank: int, num_ranks: int) -> Any:
+    """Undo a ``split_dataset_by_node`` among the ranks of this learner, because leases divide the data among them too.
+
+    Any other split selects the learner's data, and is kept. So is one before ``skip`` or ``take``, which then count the
+    examples of each rank.
+    """
+    split = dataset._distributed if isinstance(dataset, datasets.IterableDataset) else None
+    if split is None or (split.rank, split.world_size) != (rank, num_ranks) or _counts_per_rank(dataset._ex_iterable):
+        return dataset
+    whole = object.__new__(type(dataset))  # copy.copy may share the attributes of such a dataset
+    vars(whole).update(vars(dataset), _distributed=None)
+    return whole
+
+
+def _counts_per_rank(stage: Any) -> bool:
+    inputs = [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", ())
+    return not getattr(stage, "split_when_sharding", True) or any(map(_counts_per_rank, inputs))
+
+
+def _probe(source: Source) -> StreamProbe:
     """Fingerprint the first examples of a stream, by which a run that reads it sequentially knows it."""
     if source.split is None:
-        return stream_fingerprints(source.dataset)
+        return probe_stream(source.dataset, has_workers=source.loader.num_workers > 0)
     num_retries = 0
     while True:
         try:
-            return stream_fingerprints(source.dataset, is_reproducible=True)
+            return probe_stream(source.dataset, is_reproducible=True)
         except Exception as error:
             if not is_environment_error(error):
-                return Fingerprints(_FAMILY, "")  # a file is corrupt, which the reader of that shard reports
+                return StreamProbe(
+                    Fingerprints(_FAMILY, "")
+                )  # a file is corrupt, which the reader of that shard reports
             wait_to_retry(error, "the start of the training stream", num_retries)
             num_retries += 1
 
@@ -72,11 +96,13 @@ def _with_shards(source: Source) -> Source:
 
 def _with_repetition(source: Source) -> Source:
     """Keep the copies of an example together, if the stream repeats each example and each batch as GRPO does."""
+    state = DatasetState(source.dataset)
     with seeded(0):
         contents = map(content_of, copy.copy(source.dataset))
         batches = iter(lambda: list(islice(contents, source.batch_size)), [])
         first = next(batches)
         num_repeats = 1 + sum(1 for _ in takewhile(first.__eq__, islice(batches, _MAX_REPEATS)))
+    state.restore()
     group_size = len(list(takewhile(first[0].__eq__, first)))
     if num_repeats > _MAX_REPEATS or any(item != first[index - index % group_size] for index, item in enumerate(first)):
         return source

@@ -23,6 +23,7 @@ class LoopData:
 
     If the run length is set in epochs, a pass covers this learner's share of one epoch, and ``len(dataloader)``
     describes that share. If it is set in steps, a pass keeps its length, so that the script reaches its planned steps.
+    A stream without a length ends each pass when the run has read all of it, as it does under DDP.
 
     Batches that are fetched at the start of a pass but not trained on are yielded again later. As a result, no data is
     lost if a script inspects a batch before training, or skips batches when it resumes from a checkpoint.
@@ -72,6 +73,13 @@ class LoopData:
         """The latest epoch at which the script could resume from a checkpoint saved now."""
         return max(self._epoch + (self.counts_passes and not self._is_in_pass), self._feed.next_epoch)
 
+    @property
+    def _ends_with_stream(self) -> bool:
+        """Whether a pass of a run by steps ends with the run's epoch, rather than after ``len(dataloader)`` batches."""
+        spec = self._feed.source.spec
+        is_alone = self._feed.num_readers == 1  # as in plain training, where the length of a stream may be inexact
+        return not self._member.is_by_epochs and spec.order == "stream" and (spec.epoch_size is None or is_alone)
+
     def mark_trained(self) -> None:
         """Record that the loop has computed gradients."""
         self._untrained.clear()
@@ -103,7 +111,12 @@ class LoopData:
             for number in count(num_skipped + 1):
                 if (batch := self._next_batch()) is None:
                     return
-                is_last = self._is_last(batch, number)
+                if self._ends_with_stream and batch.epoch > self._epoch:
+                    if number > num_skipped + 1:  # another learner has read the end of the stream
+                        self._returned.appendleft(batch)
+                        return
+                    self._epoch = batch.epoch
+                is_last = self._is_last(number)
                 self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
                 if self._member.is_by_epochs:
                     num_left = self._num_batches_after(batch, number)
@@ -143,12 +156,11 @@ class LoopData:
         num_left = min((batch.epoch + 1) * feed.spec.epoch_size, feed.spec.limit) - position
         return max(math.ceil(num_left / (feed.source.batch_size * feed.num_readers)), 1)
 
-    def _is_last(self, batch: Batch, number: int) -> bool:
-        feed = self._feed
+    def _is_last(self, number: int) -> bool:
         if self._member.is_by_epochs:
             return self.is_at_break
-        if feed.spec.order == "stream":
-            return self.is_at_break and (number + 1) * feed.source.batch_size > feed.epoch_size(batch)
+        if self._ends_with_stream:
+            return self.is_at_break and self._feed.next_epoch > self._epoch
         return number >= len(self._loader)
 
     def _ends_pass(self, is_last: bool, number: int) -> bool:

@@ -76,6 +76,7 @@ class LoopSession:
             link=setup.link() if setup.link else None,
             is_training=lambda frame: setup.accelerator is not None,  # until close()
             source=self._source if setup.distributes else None,
+            own_epoch=lambda: getattr(setup.dataloader, "iteration", 0),
         )
         member.join()
         try:

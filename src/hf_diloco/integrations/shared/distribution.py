@@ -40,31 +40,41 @@ def wants_distribution(distribute_data: bool | None) -> bool:
     return text.lower() in ("1", "true")
 
 
+class TrainingData(NamedTuple):
+    """The result of inspecting a learner's dataloader."""
+
+    source: Source | None = None  # None if the data cannot be distributed
+    generators: tuple[Any, ...] = ()  # of the dataset's own, which need a different seed on each learner
+
+
 def agree_on_source(
     describe: Callable[[], Source], plugin: DiLoCoPlugin, group: dist.ProcessGroup | None
-) -> Source | None:
-    """Return the data source if it matches on all ranks and can be distributed. Otherwise, log why and return None."""
-    source = None
+) -> TrainingData:
+    """Inspect the training data on all ranks. If it differs between them or cannot be distributed, log why."""
+    own = None
     reason = "the ranks of this learner have different datasets"
     try:
-        source = describe()
+        own = describe()
     except NotDistributableError as error:
         reason = str(error)
-    source = _agree(source, group)
+    source = _agree(own, group)
     num_shards = num_shards_of(plugin)
     if source is None:
         logger.log(
             logging.INFO if num_shards or (group is not None and group.rank()) else logging.WARNING,
             "[learner %d] The training data is not distributed, because %s. This learner reads all of its dataset, "
-            "and epochs are counted per learner. To give each learner its own part, put {learner_id} in the "
-            "program's arguments, or call shard_dataset in your own script.",
+            "and epochs are counted per learner. To give each learner its own part, train on "
+            "hf_diloco.shard_dataset(dataset), or put {learner_id} in the program's arguments.",
             plugin.learner_id,
             reason,
         )
     elif num_shards:  # shards are distinct even if their sampled examples are equal
         assert plugin.learner_id is not None
-        return _with_suffix(source, str(plugin.learner_id % num_shards))
-    return source
+        source = _with_suffix(source, str(plugin.learner_id % num_shards))
+    # A stream that is divided by leases or by shard_dataset must draw the same numbers on all learners.
+    if own is None or (own.spec.order == "stream" and (source is not None or num_shards)):
+        return TrainingData(source)
+    return TrainingData(source, own.generators)
 
 
 class _RankData(NamedTuple):

@@ -26,7 +26,7 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
-from hf_diloco.integrations.shared.distribution import agree_on_source
+from hf_diloco.integrations.shared.distribution import TrainingData, agree_on_source
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import changed_files, model_files
 from hf_diloco.integrations.shared.progress import RunProgress
@@ -35,12 +35,13 @@ from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFo
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.data.feed import DataFeed, SpanFeed
 from hf_diloco.learner.data.file_feed import ShardFeed
+from hf_diloco.learner.data.overlap import OverlapReporter
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.preemption import Preemption
-from hf_diloco.learner.randomness import LearnerRandomness
+from hf_diloco.learner.randomness import LearnerRandomness, reseed_dataset
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
@@ -77,6 +78,7 @@ class Membership:
         link: The connection to the syncer. Defaults to a network connection.
         is_training: A function that returns whether a stack frame is inside the training loop. Used on preemption.
         source: A function that returns the training data ``Source``, or None if the data is not distributed.
+        own_epoch: A function that returns the script's epoch. Used to measure overlap if the data is not distributed.
 
     Raises:
         ConfigError: This process is already training with the same learner id.
@@ -96,6 +98,7 @@ class Membership:
         link: LearnerLink | None = None,
         is_training: Callable[[FrameType | None], bool],
         source: Callable[[], Source] | None = None,
+        own_epoch: Callable[[], int] = lambda: 0,
     ) -> None:
         _check_alone(plugin)
         mark_joined()
@@ -125,8 +128,8 @@ class Membership:
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         self.progress: RunProgress | None = None  # likewise
         # Use a separate group, so that data positions never queue behind a fragment.
-        self._data_group = new_gloo_group() if source and self._ranks.size > 1 else None
-        self._source = source and agree_on_source(source, plugin, self._data_group)
+        self._data_group = new_gloo_group() if self._ranks.size > 1 else None
+        self._source, self._generators = agree_on_source(source, plugin, self._data_group) if source else TrainingData()
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
             self.learner = Leader(
@@ -146,6 +149,10 @@ class Membership:
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
         self.learner.flush_count = self._counter.flush
+        send = self.learner.report_examples if isinstance(self.learner, Leader) else None
+        self._overlap = OverlapReporter(model, send, self._data_group, own_epoch)
+        if not parameters.repeats_batch:
+            self._counter.on_inputs = self._overlap.observe
         self._pruning = refuse_pruning(model)
         self._close = weakref.finalize(self, self.learner.close)
 
@@ -160,6 +167,7 @@ class Membership:
             first_step = 0 if self._is_resumed else self.learner.global_step
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
             self._randomness.update()
+            reseed_dataset(self._generators, self.learner.learner_id, self.learner.global_step)
             self._open_feed()
         except BaseException:  # includes Ctrl-C while waiting for the start
             self.end()
@@ -175,6 +183,7 @@ class Membership:
             return
         kind = SpanFeed if self.learner.data_plan.spec.shards is None else ShardFeed
         feed = self.feed = kind(self._source, self.learner, self._data_group, self._parameters.trainable.values())
+        self._overlap.is_verified = self._source.is_stable and feed.spec.order not in ("random", "by_length")
         is_at_start = self.learner.global_step <= self._resumed_at
         has_data = feed.refill()
         self.progress = RunProgress(feed, is_at_start=is_at_start)
@@ -193,7 +202,9 @@ class Membership:
         """Return the next batch assigned to this learner, or None if training has ended."""
         assert self.feed is not None
         batch = None if self.has_ended else self.feed.next_batch()
-        if batch is None and not self.has_ended:
+        if batch is not None:
+            self._overlap.leased_epoch = batch.epoch
+        elif not self.has_ended:
             assert self.progress is not None
             self.progress.update()
             self.finish()
@@ -243,6 +254,7 @@ class Membership:
             self._update_files()
         if feed is not None:
             feed.commit(is_step=not was_skipped)
+        self._overlap.step()
         if not was_skipped:
             continues = self.learner.step(count.tokens, loss=loss, steps=count.steps)
         # refill also fetches the final progress
@@ -320,6 +332,7 @@ class Membership:
     def finish(self) -> None:
         """Wait for the final global parameters, unless preempted."""
         self._update_files()
+        self._overlap.finish()
         self.holds_global = self.learner.finish(interrupted=self.preemption.requested)
         self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
@@ -367,6 +380,7 @@ class Membership:
         """Remove the hooks and close the connection to the syncer. Safe to call more than once."""
         self.has_ended = True
         self._counter.detach()
+        self._overlap.close()
         if self._pruning is not None:
             self._pruning.remove()
         if self.feed is not None:

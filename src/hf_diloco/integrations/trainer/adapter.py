@@ -107,6 +107,7 @@ class TrainerAdapter:
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
+            own_epoch=lambda: int(state.epoch or 0),
         )
         member.join()
         self.member = member

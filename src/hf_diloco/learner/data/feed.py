@@ -99,10 +99,6 @@ class DataFeed(ABC):
         """The epoch of the next batch, or -1 if none is queued."""
 
     @abstractmethod
-    def epoch_size(self, batch: Batch) -> int:
-        """Return the size of the epoch that contains ``batch``, or a very large number if the size is unknown."""
-
-    @abstractmethod
     def refill(self) -> bool:
         """Queue the data for the next step, waiting for the syncer if needed. Return False if training has ended."""
 
@@ -233,9 +229,6 @@ class SpanFeed(DataFeed):
         if self._ahead is not None:
             return self._ahead.epoch
         return self.spec.epoch_at(self._reader.queue.head, self._reader.epoch_ends)[0] if self._reader.queue else -1
-
-    def epoch_size(self, batch: Batch) -> int:
-        return size_of([self.spec.epoch_at(batch.spans[0][0], self._reader.epoch_ends)[1]])
 
     def refill(self) -> bool:
         self._allot()

@@ -51,10 +51,6 @@ class ShardFeed(DataFeed):
     def next_epoch(self) -> int:
         return -1 if self._ahead is None else self._ahead.epoch
 
-    def epoch_size(self, batch: Batch) -> int:
-        """Return 0, because every break in such a stream is the end of an epoch."""
-        return 0
-
     def refill(self) -> bool:
         if self._ahead is None:
             self._ahead = self._load()

@@ -23,6 +23,7 @@ from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.core.shards import owner_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.state import DataState
+from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
@@ -87,6 +88,7 @@ class Facts:
     data: DataState = field(default_factory=DataState)
     coverage: tuple[Coverage, ...] = ()
     num_restarts: int = 0  # of the syncer, after it died
+    trained_sample: TrainedSample = field(default_factory=TrainedSample)
 
 
 def save_run(

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.errors import DiLoCoError
 
 NAME = "status.json"
@@ -99,6 +100,7 @@ class Status(Struct, kw_only=True):
     mirror_age_seconds: Annotated[float | None, _help("Age of the newest copy in the mirror.")] = None
     mirror_error: str | None = None  # why the last upload failed
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
+    overlap: Overlap | None = None  # measured on a sample of the trained examples
     learners: list[LearnerStatus] = field(default_factory=list)
     departed_learners: Annotated[int, _help("Learners that left long ago and are no longer listed.")] = 0
     departed_tokens_trained: Annotated[int, _help("Tokens that those learners trained on.")] = 0

@@ -1,0 +1,7 @@
+"""Measures whether learners train on the same examples, whatever loader they use.
+
+Each learner hashes the examples that reach its model (``digests.py``), and reports the digests that are below a limit.
+The choice depends only on the content, so an example that one learner reports is reported by every learner that trains
+on it. The syncer counts the digests, and lowers the limit to keep the sample at a fixed size (``sample.py``). It then
+estimates how many of the repeats are caused by the way the data is divided (``estimate.py``).
+"""
