@@ -2,11 +2,12 @@
 PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.up-to-date
+LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv demo test test-all test-direct test-old-tapes test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm test-kubernetes wheel docs lint clean
+.PHONY: venv loader-libraries demo test test-all test-direct test-old-tapes test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm test-kubernetes wheel docs lint clean
 
 venv: $(STAMP)
 
@@ -17,13 +18,20 @@ $(STAMP): pyproject.toml constraints.txt
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev]'
 	touch $@
 
+loader-libraries: $(LOADER_LIBRARIES)/.up-to-date  ## Mosaic Streaming, LitData, WebDataset and torchdata, for tests/loaders
+
+$(LOADER_LIBRARIES)/.up-to-date: tests/loaders/requirements.txt | $(STAMP)
+	rm -rf $(LOADER_LIBRARIES)
+	$(RUN) pip install --quiet --no-deps --target $(LOADER_LIBRARIES) -r $<
+	touch $@
+
 demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minutes on 2 cores
 	$(BIN)/python examples/demo.py
 
 test: $(STAMP)  ## the quick tests
 	$(RUN) pytest -m "not long" -n 2 --dist worksteal
 
-test-all: $(STAMP)  ## what is too long for `make test`
+test-all: $(STAMP) loader-libraries  ## what is too long for `make test`
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest -m "long and not alone" -n 2 --dist worksteal
 	$(RUN) pytest -m "long and alone"

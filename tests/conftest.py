@@ -106,3 +106,9 @@ def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 def hub_environment() -> dict[str, str]:
     """Environment variables for a child process that downloads from the Hub."""
     return environment.for_hub()
+
+
+@pytest.fixture
+def no_spare_data(monkeypatch):
+    """Make learners in this process wait for a late lease, instead of reading spare examples that may be repeated."""
+    monkeypatch.setattr("hf_diloco.data.leases.cursor._own_share", lambda *_: iter(()))

@@ -30,6 +30,13 @@ def test_data_distribution_benchmark_runs(tmp_path):
     assert 0 < distribution < step
 
 
+def test_overlap_check_benchmark_runs(tmp_path):
+    output = run_benchmark("overlap_check.py", tmp_path, may_miss_target=True)
+    check, step = figures(output, "check # ms of a step of # ms")
+    assert 0 < check < step
+    assert figures(output, "2,000,000 examples: shared #%")[0] == pytest.approx(20, abs=5)
+
+
 def test_stream_work_benchmark_meets_its_targets(tmp_path):
     output = run_benchmark("stream_work.py", tmp_path)
     assert figures(output, "100,000 shards: ledger # bytes")[0] < 1e6

@@ -163,7 +163,7 @@ def ddp(tmp_path_factory):
 
 
 @pytest.fixture
-def learners(tmp_path, monkeypatch, seed):
+def learners(tmp_path, monkeypatch, seed, no_spare_data):
     """Return a function that runs a shape on two learners in threads, and returns the syncer and their scripts."""
     monkeypatch.setattr(GradientState, "_shared_state", ThreadLocalSharedDict())
     AcceleratorState._reset_state(reset_partial_state=True)
@@ -223,10 +223,8 @@ def test_loop_matches_ddp_or_stops(ddp, learners, tmp_path, seed):
     num_padded = 2 * BATCH_SIZE * NUM_EPOCHS
     assert expected <= Counter(ranks[0]["examples"] + ranks[1]["examples"]), shape
     assert len(ranks[0]["examples"] + ranks[1]["examples"]) < expected.total() + num_padded
-    intended("Repeated examples")  # under CPU load, a late data assignment can cause duplicates, which the run reports
-    assert found >= expected, shape
-    num_repeated = syncer.status()["coverage"][0]["num_repeated"]
-    assert found.total() - num_repeated == expected.total(), shape
+    assert found == expected, shape
+    assert syncer.status()["coverage"][0]["num_repeated"] == 0, shape
     rates = [rate for script in scripts for rate in script.seen["rates"]]
     assert max(rates) == pytest.approx(max(ranks[0]["rates"]), abs=0.05), shape
     assert min(rates) < 0.15, shape
@@ -234,7 +232,7 @@ def test_loop_matches_ddp_or_stops(ddp, learners, tmp_path, seed):
         assert script.seen["rates"][2:] == sorted(script.seen["rates"][2:], reverse=True), shape
         intended("Loop counters")
         passes = script.seen["passes"]
-        assert all(count == length and was_last for count, length, was_last in passes) or num_repeated, shape
+        assert all(count == length and was_last for count, length, was_last in passes), shape
         torch.testing.assert_close(dict(script.net.named_parameters()), dict(syncer.model()[0]), rtol=0, atol=0)
     torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), dict(syncer.model()[0]), rtol=0, atol=0)
     assert (tmp_path / "last.pt").exists() == (shape["saves"] == "last batch")

@@ -287,15 +287,16 @@ def test_epoch_loop_completes_all_epochs(run, make, length):
 
 @pytest.mark.filterwarnings("ignore:Learner . ran out of epochs")
 @pytest.mark.parametrize("num_files", [1, 8])
-def test_one_pass_over_a_stream_is_one_pass_of_the_run(run, num_files):
+def test_one_pass_over_a_stream_is_one_pass_of_the_run(run, num_files, no_spare_data):
     def train(loop):
         with loop.diloco:
             for number, batch in enumerate(loop.loader):
                 if number == 0:
-                    started.wait(DEADLINE_SECONDS)
+                    both.wait(DEADLINE_SECONDS)
                 read.extend(loop.train_on(batch))
+            both.wait(DEADLINE_SECONDS)
 
-    run, started, read = run(expected_learners=2), threading.Barrier(2), []
+    run, both, read = run(expected_learners=2), threading.Barrier(2), []
     loops = [Loop(run, who, stream(256, num_files), total_steps=1000) for who in range(2)]
     run.train(*(SimpleNamespace(train=partial(train, loop)) for loop in loops))
     assert sorted(read) == list(range(256))
