@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import math
 import threading
@@ -33,7 +32,8 @@ from hf_diloco.syncer.disk.saved_run import (
 from hf_diloco.syncer.disk.status_file import Status, write_status
 from hf_diloco.syncer.disk.tape import Tape
 from hf_diloco.syncer.export import export_model, run_facts
-from hf_diloco.syncer.extension import extend, longer_spec
+from hf_diloco.syncer.extension import longer_spec
+from hf_diloco.syncer.hangs import only_stalled_remain
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
@@ -133,20 +133,22 @@ class Syncer:
             self.mirror.announce()
             if saved is not None and not self._awaits_extension:
                 self._run = self._resume()
-            self._serve()
+            self._serve(self._may_export)
             if self._stopping.is_set():
                 self._handle_backlog()
-            has_ended = self._is_over() or self._awaits_extension
+            has_ended = self._may_export() or self._awaits_extension
             if self._run is not None:
                 self._run.save()
             self._write_status()
             if self.has_model:
                 self._export()
+            self._serve(self._is_over)  # a stalled learner may be evaluating, and still needs the final parameters
             if leave_model is not None:
                 leave_model()
             if has_ended and self.config.linger_seconds:
                 logger.info("[syncer] Waiting %g s for late learners (linger_seconds).", self.config.linger_seconds)
-                self._serve(at_least_until=time.monotonic() + self.config.linger_seconds)
+                until = time.monotonic() + self.config.linger_seconds
+                self._serve(lambda: self._is_over() and time.monotonic() >= until)
                 self._write_status()
             num_merges = self._run.ledger.num_merges if self._run is not None else 0
             coverage = self._run.data.coverage() if self._run is not None else ()
@@ -222,13 +224,18 @@ class Syncer:
     def _is_over(self) -> bool:
         return self._run is not None and self._run.rounds.done(time.monotonic())
 
+    def _may_export(self) -> bool:
+        if self._run is None or self._run.rounds.phase != "finished":
+            return False
+        return self._is_over() or only_stalled_remain(self._run.rounds.members, time.monotonic())
+
     def _refresh_status(self) -> None:
         if (now := time.monotonic()) >= self._status_at:
             self._write_status()
             self._status_at = now + _STATUS_EVERY_SECONDS
 
-    def _serve(self, at_least_until: float = 0.0) -> None:
-        while not self._stopping.is_set() and (not self._is_over() or time.monotonic() < at_least_until):
+    def _serve(self, is_done: Callable[[], bool]) -> None:
+        while not self._stopping.is_set() and not is_done():
             self._refresh_status()
             self.mirror.poll(self._tape)
             now = time.monotonic()
@@ -299,17 +306,12 @@ class Syncer:
             except ConfigError as error:
                 self._reject(learner_id, str(error))
                 return
-        if rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
+        if refusal := self._run.refusal_by_history(hello):
+            self._reject(learner_id, refusal.reason, is_run_lost=refusal.is_run_lost)
+        elif rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
             learner_id, hello
         ):
             self._reject(learner_id, rejection_reason)
-        elif not self._run.has_reached(hello.held):
-            self._reject(
-                learner_id,
-                f"This learner has parameters from step {max(version.outer_step for version in hello.held)}, but the "
-                f"syncer's run is only at step {self._run.outer_step}. Restart the learner to continue from there, or "
-                "start the syncer with the --run-dir that has the newer parameters.",
-            )
         else:
             self._run.join(learner_id, hello)
 
@@ -333,6 +335,7 @@ class Syncer:
             run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, saved, self.mirror
         )
         run.num_restarts = self._resumption.num_restarts
+        run.ancestry = self._resumption.history.ancestry
         return run
 
     def _reopen(self, hello: ms.Hello) -> RunCoordinator:
@@ -340,13 +343,7 @@ class Syncer:
         saved = self._resumption.saved
         assert saved is not None
         if run_spec := longer_spec(saved, hello, self.config.total_steps):
-            self._tape.record(
-                events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
-            )
-            saved = self._resumption.saved = extend(
-                saved, run_spec, incarnation=self._incarnation, tape_bytes=self._tape.size_bytes
-            )
-            self._resumption.history = saved.history(self._directory.tape)
+            self._resumption.extend(run_spec, self._tape)
             logger.info("[syncer] Extended the run to %s.", _length(run_spec))
         else:
             self._tape.warn(
@@ -357,9 +354,8 @@ class Syncer:
         return self._resume()
 
     def _resume(self) -> RunCoordinator:
-        stored = self._resumption.begin(self._links, self._tape), self._resumption.history
+        stored = self._resumption.begin(self._tape), self._resumption.history
         run = self._new_run(stored[0].run_spec, stored)
-        self._resumption.commit()
         run.tick()
         return run
 
@@ -424,8 +420,10 @@ def _length(run_spec: RunSpec) -> str:
 def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
     """Build a status from the checkpoint and event tape, for use until the run is restored."""
     ledger = Ledger(saved.run_spec.layout.num_fragments)
-    ledger.restore(copy.deepcopy(saved.facts), history, history.merges)  # accounts share the facts' dicts
+    ledger.restore(saved.facts, history, history.merges)
     status = ledger.status({}, now)
+    status.tokens_planned = ledger.tokens_planned(saved.run_spec)
+    status.tokens_undone = history.ancestry.tokens_undone
     status.total_steps = saved.run_spec.config.total_steps
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     status.outer_step = min(step, status.total_steps or step)
