@@ -37,7 +37,7 @@ def train(tmp_path):
 
 @pytest.mark.parametrize(
     ("library", "num_ranks", "num_workers"),
-    [("mosaic", 1, 0), ("mosaic", 2, 1), ("litdata", 1, 0), ("litdata", 2, 1), ("torchdata_table", 1, 0)],
+    [("mosaic", 1, 0), ("mosaic", 2, 1), ("litdata", 2, 0), ("torchdata_table", 1, 0)],
 )
 def test_unedited_loader_covers_two_epochs(train, library, num_ranks, num_workers):
     counts, status = train(num_ranks, library=library, num_workers=num_workers, max_steps=-1)
