@@ -106,3 +106,10 @@ def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 def hub_environment() -> dict[str, str]:
     """Environment variables for a child process that downloads from the Hub."""
     return environment.for_hub()
+
+
+@pytest.fixture
+def no_spare_data(monkeypatch):
+    """Make learners in this process wait for a late lease, instead of reading spare examples that may be repeated."""
+    monkeypatch.setattr("hf_diloco.data.leases.stock._own_share", lambda *_: iter(()))
+    monkeypatch.setattr("hf_diloco.data.leases.file_stock.FileStock._use_spare", lambda *_, **__: None)

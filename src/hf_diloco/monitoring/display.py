@@ -23,6 +23,7 @@ from hf_diloco.monitoring.formatting import (
     mirror_line,
     network_line,
     note,
+    overlap_line,
     shorter,
     source_lines,
     start_gate,
@@ -119,6 +120,7 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
         lines += sources[:_MAX_SOURCES]
         if len(sources) > _MAX_SOURCES:
             lines.append(f"and {len(sources) - _MAX_SOURCES} more sources (see status --json)")
+        lines.append(overlap_line(status))
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []

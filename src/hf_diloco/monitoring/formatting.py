@@ -32,17 +32,8 @@ def plain_lines(status: StatusLike) -> list[str]:
     status = as_status(status)
     details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
-    return _below_headline(
-        status,
-        [
-            *details,
-            *learners,
-            departed_line(status),
-            tokens_line(status),
-            *coverage_lines(status),
-            *source_lines(status),
-        ],
-    )
+    data = [tokens_line(status), *coverage_lines(status), *source_lines(status), overlap_line(status)]
+    return _below_headline(status, [*details, *learners, departed_line(status), *data])
 
 
 def brief_lines(status: Status) -> list[str]:
@@ -117,6 +108,11 @@ def coverage_lines(status: Status) -> list[str]:
 def source_lines(status: Status) -> list[str]:
     """Return one line for each source of a stream of files, with the passes over it."""
     return [f"source {source}" for dataset in status.coverage for source in dataset.sources]
+
+
+def overlap_line(status: Status) -> str:
+    """Format the measured share of repeated examples, or return an empty string if none has been sampled."""
+    return f"measured: {status.overlap}" if status.overlap else ""
 
 
 def num_skipped(status: Status) -> int:

@@ -25,6 +25,7 @@ from hf_diloco.core.shard_messages import FragmentInfo
 from hf_diloco.core.shards import owner_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.state import DataState
+from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk import events
@@ -103,6 +104,7 @@ class Facts:
     gone_learners: list[int] | None = None  # left permanently; None before format 4
     ancestry: Ancestry = field(default_factory=Ancestry)  # empty before format 4
     workload: Workload | None = None  # None before the first merge, and in a run that began before format 4
+    trained_sample: TrainedSample = field(default_factory=TrainedSample)
 
 
 def save_run(
