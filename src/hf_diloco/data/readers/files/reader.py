@@ -132,9 +132,9 @@ class ShardReader:
         # The syncer warns the user, once for all learners.
         for failure in findings.failed:
             logger.info("Cannot read %s from example %d on: %s", failure.file, failure.offset, failure.error)
-        for count in findings.rows:
-            if count.num_bad:
-                logger.info("Skipped bad rows of %s (%d): %s", count.file, count.num_bad, count.error)
+        for rows in findings.rows:
+            if rows.num_bad:
+                logger.info("Skipped bad rows of %s (%d): %s", rows.file, rows.num_bad, rows.error)
 
 
 def _requests(workers: list[_Worker]) -> Iterator[list[ShardLease]]:
