@@ -46,16 +46,16 @@ def read_files(directory: Path, num_rows: int) -> tuple[float, float]:
     os.environ["HF_HUB_OFFLINE"] = "1"
     from datasets import load_dataset
 
-    from hf_diloco.core.data_records import SHARD_SIZE, ShardLease
-    from hf_diloco.data.readers.files.open_file import Findings, OpenShard
+    from hf_diloco.core.data_records import FILE_SIZE, Lease
+    from hf_diloco.data.readers.files.open_file import Findings, OpenFile
     from hf_diloco.data.readers.files.split_stream import SplitStream
 
     pattern = str(directory / "*.parquet")
     stream = load_dataset("parquet", data_files=pattern, split="train", streaming=True, cache_dir=str(directory))
     split = SplitStream(stream.shuffle(seed=0).map(lambda batch: {"size": list(map(len, batch["text"]))}, batched=True))
     before = peak_megabytes()
-    leases = [ShardLease(0, key, 0, ((0, SHARD_SIZE),)) for key in split.components[0].shards]
-    files = [OpenShard(split, lease, 0, Findings()) for lease in leases]
+    leases = [Lease(0, key, 0, ((0, FILE_SIZE),)) for key in split.components[0].shards]
+    files = [OpenFile(split, lease, 0, Findings()) for lease in leases]
     for row in range(num_rows):
         assert sum(file.next_example().value["size"] for file in files) == NUM_FILES * ROW_BYTES
         if row % ROWS_PER_CHUNK == 0:

@@ -25,14 +25,14 @@ from datasets import IterableDataset, load_dataset
 from torch.utils.data import DataLoader
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.data_records import SHARD_SIZE, DataSpec, FileWant, ShardList, StepData, rest_of_file, shard_key
+from hf_diloco.core.data_records import FILE_SIZE, DataSpec, FileList, FileWant, StepData, file_key, rest_of_file
 from hf_diloco.core.members import Member
 from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.file_stock import FileStock
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.stock import Outlook, Wanted
-from hf_diloco.data.readers.files.reader import ShardReader
+from hf_diloco.data.readers.files.reader import FileReader
 from hf_diloco.data.sources.inspection import source_of
 
 NUM_READERS = 8
@@ -75,7 +75,7 @@ class Learner:
         source = source_of(accelerator.prepare(DataLoader(stream, batch_size, collate_fn=collate)), accelerator, 1)
         self._cluster, self._who = cluster, who
         plan = cluster.join(who, source.spec)
-        self._reader, self._stock = ShardReader(source, plan), FileStock(source.spec, plan)
+        self._reader, self._stock = FileReader(source, plan), FileStock(source.spec, plan)
         self._ahead = self._load()  # a learner reads one batch ahead
 
     def __call__(self) -> Any:
@@ -149,19 +149,19 @@ def measure_work(directory: Path, num_files: int, file_size: int) -> bool:
 
 def ledger_size(num_shards: int) -> int:
     """Read a tenth of many shards, with a restart after every 100, and return the size of the stored ledger."""
-    keys = "".join(shard_key(f"{number}.parquet") for number in range(num_shards))
-    spec = DataSpec("data", "stream", None, BATCH_SIZE, shards=ShardList("shards", (keys,)))
+    keys = "".join(file_key(f"{number}.parquet") for number in range(num_shards))
+    spec = DataSpec("data", "stream", None, BATCH_SIZE, shards=FileList("shards", (keys,)))
     cluster = Cluster(NUM_READERS)
     for turn in range(num_shards // 10 // 8):
         who = turn % NUM_READERS
         if turn < NUM_READERS or turn % 13 == 0:
             cluster.join(who, spec)
         leases = cluster.lease(who, Wanted(file_wants=(FileWant(0, 0, 16_000, 8, 8),))).leases
-        stops = [(lease, 1000 + lease.base // SHARD_SIZE % 997) for lease in leases]
+        stops = [(lease, 1000 + lease.base // FILE_SIZE % 997) for lease in leases]
         # One shard stays half read, and its learner keeps it until the next restart.
         spans = [(lease.spans[0][0], lease.base + stop) for lease, stop in stops[:-1]]
         spans += [(start, start + 5) for start, _ in leases[-1].spans[:1]]
-        cluster.step(who, spans, [(lease.base + stop, lease.base + SHARD_SIZE) for lease, stop in stops[:-1]])
+        cluster.step(who, spans, [(lease.base + stop, lease.base + FILE_SIZE) for lease, stop in stops[:-1]])
     return len(msgspec.json.encode(cluster.ledger.state))
 
 

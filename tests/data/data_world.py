@@ -17,13 +17,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import (
-    SHARD_SIZE,
+    FILE_SIZE,
     DataFault,
     DataSpec,
+    FileList,
     Need,
-    ShardList,
+    file_key,
     rest_of_file,
-    shard_key,
 )
 from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
@@ -60,8 +60,8 @@ class Stream(IterableDataset):
 
 def sharded(*sources, step_size=4, **fields):
     """Describe a stream that mixes sources of the named files."""
-    keys = tuple("".join(map(shard_key, files)) for files in sources)
-    return DataSpec("data", "stream", None, step_size, shards=ShardList("family", keys, **fields))
+    keys = tuple("".join(map(file_key, files)) for files in sources)
+    return DataSpec("data", "stream", None, step_size, shards=FileList("family", keys, **fields))
 
 
 class World:
@@ -114,7 +114,7 @@ class World:
         self.kill(learner_id)
         name = f"process-{len(self.processes)}"
         spec = self.spec._replace(**changes)
-        learner = (ShardLearner if spec.shards else Learner)(self, learner_id, name, spec, step_seconds)
+        learner = (FileLearner if spec.shards else Learner)(self, learner_id, name, spec, step_seconds)
         self.learners[learner_id] = self.processes[name] = learner
         learner.connect()
 
@@ -405,13 +405,13 @@ class Learner:
         return None
 
 
-class ShardLearner(Learner):
+class FileLearner(Learner):
     """A simulated learner process whose readers take turns. Its examples are pairs of a file and an offset."""
 
     def open(self, plan):
         files = self.spec.shards
         self.cursor = DataCursor(self.learner_id, self.spec, plan)
-        self.names = {shard_key(file): file for file in self.world.files}
+        self.names = {file_key(file): file for file in self.world.files}
         self.weights = files.weights or [1] * len(files.keys)
         self.num_open = max(plan.num_open_shards // len(files.keys), 1)
         self.findings, self.ends = Findings(), []
@@ -472,7 +472,7 @@ class SimulatedFile:
         self.world, self.findings = learner.world, learner.findings
         self.lease, self.name, self.error = lease, learner.names[lease.key], None
         self.offset = min(
-            lease.offsets[0][0], self.world.files[self.name], self.world.corrupt.get(self.name, SHARD_SIZE)
+            lease.offsets[0][0], self.world.files[self.name], self.world.corrupt.get(self.name, FILE_SIZE)
         )
         self.world.num_preprocessed += self.offset
 

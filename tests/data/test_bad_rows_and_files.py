@@ -15,10 +15,10 @@ from fsspec.implementations.memory import MemoryFileSystem
 from huggingface_hub.utils import httpx
 from torch._utils import ExceptionWrapper
 
-from hf_diloco.core.data_records import SHARD_SIZE, ShardLease
+from hf_diloco.core.data_records import FILE_SIZE, Lease
 from hf_diloco.data.readers import read_errors
 from hf_diloco.data.readers.files import parquet
-from hf_diloco.data.readers.files.open_file import Findings, OpenShard
+from hf_diloco.data.readers.files.open_file import Findings, OpenFile
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.read_errors import Cause, cause_of
 from hf_diloco.learner.data.feed import is_blameless
@@ -41,12 +41,12 @@ def load(tmp_path, monkeypatch):
     return load
 
 
-def open_files(stream, findings, span=(0, SHARD_SIZE)):
+def open_files(stream, findings, span=(0, FILE_SIZE)):
     split = SplitStream(stream)
-    return [OpenShard(split, ShardLease(0, key, 0, (span,)), 0, findings) for key in split.components[0].shards]
+    return [OpenFile(split, Lease(0, key, 0, (span,)), 0, findings) for key in split.components[0].shards]
 
 
-def read(stream, span=(0, SHARD_SIZE)):
+def read(stream, span=(0, FILE_SIZE)):
     findings = Findings()
     files = open_files(stream, findings, span)
     return [example.value for file in files for example in iter(file.next_example, None)], findings
@@ -77,7 +77,7 @@ def test_every_bad_row_is_counted(load, name):
 
 def test_counts_do_not_depend_on_how_a_file_is_divided(load):
     stream = TEXT_PIPELINES["second map"](load(TEXTS))
-    assert read(stream, (0, 31))[1].rows + read(stream, (31, SHARD_SIZE))[1].rows == read(stream)[1].rows
+    assert read(stream, (0, 31))[1].rows + read(stream, (31, FILE_SIZE))[1].rows == read(stream)[1].rows
 
 
 IMAGE_PIPELINES = {

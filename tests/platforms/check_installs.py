@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-STREAM_TESTS = ["tests/data/test_sharding.py", "tests/data/test_shard_reader.py"]
+STREAM_TESTS = ["tests/data/test_sharding.py", "tests/data/test_file_reader.py"]
 ADAPTER_TESTS = [
     f"tests/integrations/test_{name}.py"
     for name in ("adapter", "outputs", "user_files", "run_length", "custom_loaders")

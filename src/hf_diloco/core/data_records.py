@@ -12,39 +12,42 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.spans import Span, Spans, positions_of
+
+__getattr__ = moved_attributes(__name__)
 
 UNLIMITED = 1 << 52  # more positions or steps than any run has
 
 Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
 
-SHARD_SIZE = 1 << 30  # positions reserved for one shard
-COMPONENT_SIZE = SHARD_SIZE << 24  # positions of one source; MAX_COMPONENTS of them fit the integers of a message
+FILE_SIZE = 1 << 30  # positions reserved for one file
+COMPONENT_SIZE = FILE_SIZE << 24  # positions of one source; MAX_COMPONENTS of them fit the integers of a message
 MAX_COMPONENTS = 128
-KEY_LENGTH = 8  # 48 bits, so two of 100,000 shards collide with a probability of 2e-5
+KEY_LENGTH = 8  # 48 bits, so two of 100,000 files collide with a probability of 2e-5
 
 
-def shard_key(name: str) -> str:
-    """Return the identifier of the shard with the given name, which must not depend on the other shards."""
+def file_key(name: str) -> str:
+    """Return the identifier of the file with the given name, which must not depend on the other files."""
     return base64.urlsafe_b64encode(hashlib.blake2b(name.encode(), digest_size=6).digest()).decode()
 
 
 def split_keys(keys: str) -> list[str]:
-    """Split a concatenation of shard keys."""
+    """Split a concatenation of file keys."""
     return [keys[start : start + KEY_LENGTH] for start in range(0, len(keys), KEY_LENGTH)]
 
 
 def base_of(position: int) -> int:
     """Return the first position of the file that ``position`` belongs to."""
-    return position - position % SHARD_SIZE
+    return position - position % FILE_SIZE
 
 
 def rest_of_file(position: int) -> Span:
     """Return the positions of a file from ``position`` on."""
-    return position, base_of(position) + SHARD_SIZE
+    return position, base_of(position) + FILE_SIZE
 
 
-class ShardList(NamedTuple):
+class FileList(NamedTuple):
     """Describes a stream whose files can be read independently.
 
     A *source* is one of the datasets that a learner mixes, numbered in the order of its script. The syncer assigns each
@@ -74,7 +77,7 @@ class ShardList(NamedTuple):
         prefix = f"{source}:"
         return {name.removeprefix(prefix): digest for name, digest in self.samples if name.startswith(prefix)}
 
-    def as_version(self, version: int) -> ShardList:
+    def as_version(self, version: int) -> FileList:
         """Return this list with the keys that a run of the given version uses."""
         if version or not self.former_keys:
             return self._replace(version=version, former_keys=())
@@ -85,12 +88,12 @@ class ShardList(NamedTuple):
             samples += ((f"{source}:{former}", digests[key]) for key, former in pairs if key in digests)
         return self._replace(version=0, keys=self.former_keys, former_keys=(), samples=tuple(samples))
 
-    def without_files(self) -> ShardList:
+    def without_files(self) -> FileList:
         """Return the part of this description that the syncer sends to every learner."""
-        return ShardList(self.family, (), version=self.version)
+        return FileList(self.family, (), version=self.version)
 
 
-class ShardLease(NamedTuple):
+class Lease(NamedTuple):
     """Assigns positions to a learner. In a stream of files, they are a *window* of one file in one epoch."""
 
     component: int  # the learner's number for the source
@@ -101,7 +104,7 @@ class ShardLease(NamedTuple):
     reader: int | None = None  # the one among the learner's ranks and DataLoader workers that must read it
 
     @classmethod
-    def of(cls, spans: Spans) -> ShardLease:
+    def of(cls, spans: Spans) -> Lease:
         """Return a lease of positions in a dataset that has no files."""
         return cls(0, "", 0, spans)
 
@@ -110,7 +113,7 @@ class ShardLease(NamedTuple):
         """The leased positions."""
         return tuple((self.base + start, self.base + stop) for start, stop in self.offsets)
 
-    def within(self, spans: Iterable[Span]) -> ShardLease:
+    def within(self, spans: Iterable[Span]) -> Lease:
         """Return a lease of other positions in the same file."""
         return self._replace(offsets=tuple((start - self.base, stop - self.base) for start, stop in spans))
 
@@ -118,7 +121,7 @@ class ShardLease(NamedTuple):
 class Spare(NamedTuple):
     """Free positions that a learner may read if the syncer does not answer. Learners take blocks of them in turn."""
 
-    lease: ShardLease
+    lease: Lease
     turn: int = 0
     num_turns: int = 1
 
@@ -155,13 +158,13 @@ class DataFault(NamedTuple):
     """Positions that were in use when a learner failed, or that would be if it were lost now.
 
     The kinds are: ``lost``, the process ends for any reason; ``load``, loading a batch raised; ``non_finite``, a step
-    made the parameters NaN or infinite; ``shard``, the rest of a shard cannot be read; and ``row``, one bad row
+    made the parameters NaN or infinite; ``shard``, the rest of a file cannot be read; and ``row``, one bad row
     in a run of release 0.4.0, which had no :class:`RowCount`.
     """
 
     kind: FaultKind
     spans: Spans  # ascending; empty if the data is not to blame
-    names: tuple[str, ...] = ()  # of each position, or of the shard
+    names: tuple[str, ...] = ()  # of each position, or of the file
     error: str = ""
     batch_size: int = 1
     is_fatal: bool = True  # the process ends
@@ -205,7 +208,7 @@ class DataSpec(NamedTuple):
     num_workers: int = 0  # DataLoader workers of a stream
     worker_batch_size: int = 1  # examples that each worker yields in its turn
     alias: str = ""  # the fingerprint that earlier builds gave this dataset, if it differs
-    shards: ShardList | None = None  # of a stream; in a plan, set only if the run leases it by shard
+    shards: FileList | None = None  # of a stream; in a plan, set only if the run leases it by file
     num_copies: int = 1  # positions per example, for a sampler that repeats each example
     block_size: int = 0  # if set, leases are multiples of it instead of step_size
 
@@ -247,7 +250,7 @@ class Allotment(NamedTuple):
     progress: int  # positions that the whole run has read
     schedule_step: int  # step of the learning-rate schedule, in an epoch-based run
     num_readers: int = 1  # learners that share the dataset
-    shards: tuple[ShardLease, ...] = ()  # instead of spans, for a stream that is leased by shard
+    shards: tuple[Lease, ...] = ()  # instead of spans, for a stream that is leased by file
     is_watched: bool = False  # the dataloader now holds data that may have caused a failure
     revoked: Spans = ()  # positions of earlier windows that the readers must not read
 
@@ -259,7 +262,7 @@ class StepData(NamedTuple):
     spans: Spans
     allotments: tuple[Allotment, ...] = ()  # made since the previous step, for replay
     num_padded: int = 0  # examples read again to fill a batch
-    dropped: Spans = ()  # left out by drop_last, or beyond the end of a shard
+    dropped: Spans = ()  # left out by drop_last, or beyond the end of a file
     checks: tuple[tuple[int, int], ...] = ()  # keys and digests of data on which all learners must agree
     rows: tuple[RowCount, ...] = ()  # of a stream that is leased by file
 
@@ -270,5 +273,5 @@ class DataPlan(NamedTuple):
     spec: DataSpec  # from the first learner with this dataset; num_epochs is None unless the run is epoch-based
     epoch_ends: tuple[int, ...] = ()
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process
-    num_open_shards: int = 0  # the most shards that one reader may mix, so that enough are left for the others
+    num_open_shards: int = 0  # the most files that one reader may mix, so that enough are left for the others
     has_windows: bool = False  # False on a tape of release 0.4.0, which leased whole files

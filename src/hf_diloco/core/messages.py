@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.ancestry import Ancestry
-from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, FileWant, ShardLease, Spare, StepData
+from hf_diloco.core.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
 from hf_diloco.core.spans import Spans
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
@@ -294,7 +294,7 @@ class DataLease:
     """Assigns ranges of training examples to a learner, in reply to a :class:`DataRequest`."""
 
     number: int
-    leases: tuple[ShardLease, ...]  # for this learner alone
+    leases: tuple[Lease, ...]  # for this learner alone
     is_scarce: bool  # the free positions or files are running out
     spare: tuple[Spare, ...]  # in case the next lease is late
     readers: tuple[int, ...]  # the learners that share the dataset

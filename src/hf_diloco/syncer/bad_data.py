@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import SHARD_SIZE, RowCount
+from hf_diloco.core.data_records import FILE_SIZE, RowCount
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.quarantine import Quarantine, Skipped
 from hf_diloco.data.leases.skip_limits import exceeded_limit, forgive_rows
@@ -100,7 +100,7 @@ class BadData:
         num_before, self._num_bad_rows[dataset] = self._num_bad_rows.get(dataset, 0), rows.num_bad
         if rows.num_bad == num_before:
             return
-        row = f"a row of {latest.file} near example {latest.position % SHARD_SIZE:,}: {latest.error}"
+        row = f"a row of {latest.file} near example {latest.position % FILE_SIZE:,}: {latest.error}"
         if limit := exceeded_limit(self._run_spec.config, ledger.state, dataset):
             self._stop(ledger, limit, row, (learner_id,))
         elif not num_before or len(str(rows.num_bad)) > len(str(num_before)):  # at each power of ten
@@ -131,7 +131,7 @@ def _lines(dataset: str, quarantine: Quarantine) -> Iterator[dict[str, object]]:
         yield {
             "kind": "row",
             "file": file,
-            "offset": rows.first.position % SHARD_SIZE,
+            "offset": rows.first.position % FILE_SIZE,
             "num_rows": rows.num_bad,
             "error": rows.first.error,
             "dataset": dataset,

@@ -117,7 +117,7 @@ class Distribution:
         """Register a learner and return its data plan, or ``None`` if it does not use data distribution."""
         if hello.data is None or self._run_spec.hello.data is None:
             return None
-        # A run that starts from checkpoints learns the position in each static shard from its first reader.
+        # A run that starts from checkpoints learns the position in each partition from its first reader.
         is_new = learner_id not in self._ledger.state.readers
         keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
         spec = self._as_stored(hello.data)._replace(
@@ -241,7 +241,7 @@ class Distribution:
             )
 
     def _as_stored(self, spec: DataSpec) -> DataSpec:
-        """Name a learner's dataset as the ledger does, and keep its shards only if it is leased by shard."""
+        """Name a learner's dataset as the ledger does, and keep its files only if it is leased by file."""
         datasets = self._ledger.state.datasets
         for name in (spec.alias, spec.dataset):  # the alias is the fingerprint of an earlier release
             if name in datasets and datasets[name].catalog is None:
@@ -298,7 +298,7 @@ class Distribution:
                 f"removed. The other files keep their positions.{moved}",
                 [learner_id],
             )
-        epochs = dict(enumerate(self._ledger.shard_epochs(spec.dataset)))
+        epochs = dict(enumerate(self._ledger.file_epochs(spec.dataset)))
         return spec._replace(shards=files._replace(epochs=tuple(epochs.get(one, 0) for one in files.component_numbers)))
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:

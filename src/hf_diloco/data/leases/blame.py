@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault
+from hf_diloco.core.data_records import FILE_SIZE, DataFault
 from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.core.spans import SpanQueue, Spans, SpanSet
 from hf_diloco.data.leases.quarantine import Skipped, Suspect
@@ -80,7 +80,7 @@ class Blame:
         elif attempt is not _EXPLAINED and reader.held:
             spans = tuple(reader.held)
             if data.catalog is not None:
-                firsts = (shard.spans[0] for _, shard in data.catalog.shards_in(spans))
+                firsts = (shard.spans[0] for _, shard in data.catalog.files_in(spans))
                 spans = tuple((start, min(stop, start + _WATCHED_STEPS * reader.step_size)) for start, stop in firsts)
             data.quarantine.watch(spans)
 
@@ -104,7 +104,7 @@ class Blame:
                 free.extend(taken.missing(suspect.fault.spans))
                 if free and (reader.is_healthy or not reader.failed_twice.common(free)):
                     size = max(suspect.fault.batch_size, reader.step_size // _MAX_TRIALS_PER_STEP)
-                    return free.take(SHARD_SIZE if suspect.fault.is_shard else size)
+                    return free.take(FILE_SIZE if suspect.fault.is_shard else size)
         return ()
 
     def _blame(self, learner_id: int, fault: DataFault) -> None:

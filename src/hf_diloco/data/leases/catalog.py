@@ -1,6 +1,6 @@
-"""Maps the positions of a stream that is leased by shard to its shards.
+"""Maps the positions of a stream that is leased by file to its files.
 
-Each component of a mixture has its own range of positions, divided into *slots* of ``SHARD_SIZE``. A slot is one shard
+Each component of a mixture has its own range of positions, divided into *slots* of ``FILE_SIZE``. A slot is one file
 in one epoch. Slots are numbered in reading order, so the finished ones form a single range however many there are.
 """
 
@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from hf_diloco.core.data_records import (
     COMPONENT_SIZE,
+    FILE_SIZE,
     KEY_LENGTH,
     MAX_COMPONENTS,
-    SHARD_SIZE,
-    ShardLease,
-    ShardList,
+    FileList,
+    Lease,
     base_of,
     rest_of_file,
     split_keys,
@@ -32,7 +32,7 @@ _NUM_STRATA = 16
 
 
 class Era(NamedTuple):
-    """A range of slots that cycles through a range of shards, once per epoch. Adding shards starts a new one."""
+    """A range of slots that cycles through a range of files, once per epoch. Adding files starts a new one."""
 
     first_slot: int
     first_epoch: int
@@ -42,12 +42,12 @@ class Era(NamedTuple):
 
 @dataclass
 class Component:
-    """All shards that one source of a mixture has ever had."""
+    """All files that one source of a mixture has ever had."""
 
     keys: str = ""  # concatenated, in order of appearance
     eras: list[Era] = field(default_factory=list)
-    listed: dict[str, SpanSet] = field(default_factory=dict)  # by ShardList.digest, the indices of its shards
-    readable: dict[str, int] = field(default_factory=dict)  # by key, the offset at which a quarantined shard fails
+    listed: dict[str, SpanSet] = field(default_factory=dict)  # by FileList.digest, the indices of its files
+    readable: dict[str, int] = field(default_factory=dict)  # by key, the offset at which a quarantined file fails
     samples: dict[str, str] = field(default_factory=dict)  # content digests by key
     name: str = ""
     num_trained: int = 0
@@ -57,7 +57,7 @@ class Component:
         return len(self.keys) // KEY_LENGTH
 
     def add(self, digest: str, keys: str, epoch: int) -> None:
-        """Register a list of shards. Unknown shards are read at the end of ``epoch``, and in all later epochs."""
+        """Register a list of files. Unknown files are read at the end of ``epoch``, and in all later epochs."""
         indices = {key: index for index, key in enumerate(split_keys(self.keys))}
         num_known = len(indices)
         listed = sorted({indices.setdefault(key, len(indices)) for key in split_keys(keys)})
@@ -79,7 +79,7 @@ class Component:
         return era.first_slot + (epoch + 1 - era.first_epoch) * era.num_shards
 
     def locate(self, slot: int, seed: int) -> tuple[int, int]:
-        """Return the epoch of a slot and the index of its shard."""
+        """Return the epoch of a slot and the index of its file."""
         era = self.eras[bisect_right(self.eras, slot, key=lambda era: era.first_slot) - 1]
         num_epochs, turn = divmod(slot - era.first_slot, era.num_shards)
         epoch = era.first_epoch + num_epochs
@@ -97,14 +97,14 @@ class Component:
 
 @dataclass
 class Catalog:
-    """The shards of a stream, and which of them each learner has."""
+    """The files of a stream, and which of them each learner has."""
 
     family: str
     seed: int
     components: list[Component]
     samples: dict[str, str] = field(default_factory=dict)  # from release 0.4.0, which did not keep them by source
     newest: str = ""  # digest of the list of the learner that joined last
-    version: int = 0  # see ShardList.version
+    version: int = 0  # see FileList.version
 
     def is_valid(self) -> bool:
         return 0 < len(self.components) <= MAX_COMPONENTS and all(one.is_valid() for one in self.components)
@@ -112,7 +112,7 @@ class Catalog:
     def knows(self, digest: str) -> bool:
         return any(digest in component.listed for component in self.components)
 
-    def register(self, files: ShardList, in_use: Iterable[str]) -> None:
+    def register(self, files: FileList, in_use: Iterable[str]) -> None:
         """Register the files of a learner that joins.
 
         Args:
@@ -139,20 +139,20 @@ class Catalog:
         epochs = []
         for number, component in enumerate(self.components):
             spans = taken.common([span_of(number)])
-            slot = (spans[-1][1] - 1) % COMPONENT_SIZE // SHARD_SIZE if spans else 0
+            slot = (spans[-1][1] - 1) % COMPONENT_SIZE // FILE_SIZE if spans else 0
             epochs.append(component.locate(slot, self.seed)[0] if component.eras else 0)
         return tuple(epochs)
 
-    def shards_in(self, spans: Iterable[Span]) -> Iterator[tuple[int, ShardLease]]:
-        """Split ascending ranges of positions by shard, and yield the index and a lease of each shard."""
+    def files_in(self, spans: Iterable[Span]) -> Iterator[tuple[int, Lease]]:
+        """Split ascending ranges of positions by file, and yield the index and a lease of each file."""
         for base, pieces in groupby(split_by_file(spans), key=lambda span: base_of(span[0])):
             yield self._locate(base)[2], self.lease_of(tuple(pieces))
 
-    def lease_of(self, spans: Spans) -> ShardLease:
+    def lease_of(self, spans: Spans) -> Lease:
         """Return a lease of positions that all belong to one file. It names the component rather than the source."""
         base = base_of(spans[0][0])
         component, epoch, index = self._locate(base)
-        return ShardLease(base // COMPONENT_SIZE, component.key(index), epoch, (), base).within(spans)
+        return Lease(base // COMPONENT_SIZE, component.key(index), epoch, (), base).within(spans)
 
     def is_listed(self, base: int, digest: str) -> bool:
         """Return whether a file is in the list with the given digest."""
@@ -171,7 +171,7 @@ class Catalog:
     def epoch_stop(self, position: int) -> int:
         """Return the first position after the epoch that contains ``position``."""
         component, epoch, _ = self._locate(position)
-        return position - position % COMPONENT_SIZE + component.stop_of(epoch) * SHARD_SIZE
+        return position - position % COMPONENT_SIZE + component.stop_of(epoch) * FILE_SIZE
 
     def first_epoch(self) -> Spans:
         """Return the positions of the first epoch. A mixture has none, because each source counts its own."""
@@ -180,7 +180,7 @@ class Catalog:
     def _locate(self, position: int) -> tuple[Component, int, int]:
         """Return the component and the epoch of a position, and the index of its file."""
         component = self.components[position // COMPONENT_SIZE]
-        return component, *component.locate(position % COMPONENT_SIZE // SHARD_SIZE, self.seed)
+        return component, *component.locate(position % COMPONENT_SIZE // FILE_SIZE, self.seed)
 
 
 def span_of(component: int) -> Span:
@@ -189,20 +189,20 @@ def span_of(component: int) -> Span:
 
 
 def digest_of(keys: Iterable[str]) -> str:
-    """Return the identifier of a list of shards."""
+    """Return the identifier of a list of files."""
     return hashlib.blake2b("/".join(keys).encode(), digest_size=8).hexdigest()
 
 
 def split_by_file(spans: Iterable[Span]) -> Iterator[Span]:
     """Cut ranges of positions at the boundaries between files."""
     for start, stop in spans:
-        for base in range(start - start % SHARD_SIZE, stop, SHARD_SIZE):
-            yield max(start, base), min(stop, base + SHARD_SIZE)
+        for base in range(start - start % FILE_SIZE, stop, FILE_SIZE):
+            yield max(start, base), min(stop, base + FILE_SIZE)
 
 
 @lru_cache(256)
 def _order(keys: str, first_index: int, num_shards: int, salt: str) -> array[int]:
-    """Shuffle a range of shards by a hash, which is the same in every Python version.
+    """Shuffle a range of files by a hash, which is the same in every Python version.
 
     Files are often listed by source. So the list is cut into parts, and every stretch of the order draws on all of them
     evenly. A plain shuffle would let the mixture that is being read drift by chance.
@@ -212,7 +212,7 @@ def _order(keys: str, first_index: int, num_shards: int, salt: str) -> array[int
         digest = hashlib.blake2b(f"{salt}/{keys[index * KEY_LENGTH : (index + 1) * KEY_LENGTH]}".encode()).digest()
         return int.from_bytes(digest[:6], "big") / 2**48, int.from_bytes(digest[6:12], "big") / 2**48
 
-    places = []  # each shard's place in the order, between 0 and 1
+    places = []  # each file's place in the order, between 0 and 1
     for start, stop in pairwise(first_index + num_shards * part // _NUM_STRATA for part in range(_NUM_STRATA + 1)):
         shuffled = sorted((*draws(index), index) for index in range(start, stop))
         places += [((rank + jitter) / (stop - start), index) for rank, (_, jitter, index) in enumerate(shuffled)]

@@ -12,9 +12,9 @@ from hf_diloco.core.data_records import (
     DataPlan,
     DataSpec,
     FileEnd,
+    Lease,
     Need,
     RowCount,
-    ShardLease,
     StepData,
     rest_of_file,
 )
@@ -152,9 +152,7 @@ class DataCursor:
     def _run_progress(self) -> int:
         return min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
 
-    def _allot(
-        self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int, revoked: Spans = ()
-    ) -> Allotment:
+    def _allot(self, spans: Spans, shards: tuple[Lease, ...], schedule_step: int, revoked: Spans = ()) -> Allotment:
         for allotted in (spans, *(shard.spans for shard in shards)):
             self._allotted.add(allotted)
         num_readers = max(len(self.lease.readers), 1) if self.lease else 1

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from hf_diloco.core.data_records import SHARD_SIZE, FileWant, ShardLease, base_of
+from hf_diloco.core.data_records import FILE_SIZE, FileWant, Lease, base_of
 from hf_diloco.core.spans import SpanQueue, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, split_by_file
 
@@ -47,7 +47,7 @@ class FileSupply:
         self._unreadable = unreadable
         self._searched_until = 0  # every file with free positions before this one has a follower
 
-    def serve(self, want: FileWant, followed: Followed) -> list[ShardLease]:
+    def serve(self, want: FileWant, followed: Followed) -> list[Lease]:
         """Lease windows until a reader holds what it wants, and update the files that it follows."""
         self._num_followers.subtract(followed.keys())
         num_held: Counter[int] = Counter()  # expected examples, by file
@@ -56,7 +56,7 @@ class FileSupply:
             followed.setdefault(base_of(start), stop)
         for base in followed:
             self._free.remove(self._unreadable(base))
-        leases: list[ShardLease] = []
+        leases: list[Lease] = []
         while len(leases) < _MAX_FILES_PER_WANT:
             self._choose_files(want, followed, num_held)
             new = self._top_up(want, followed, num_held)
@@ -68,12 +68,12 @@ class FileSupply:
 
     def ahead(self, base: int, position: int) -> Spans:
         """Return the free positions of a file from ``position`` on."""
-        return tuple(self._free.common([(position, base + SHARD_SIZE)]))
+        return tuple(self._free.common([(position, base + FILE_SIZE)]))
 
     def unopened(self, limit: int) -> Iterator[int]:
         """Yield the bases of up to ``limit`` files that are entirely free, in reading order."""
-        spans = split_by_file(span for span in self._free if span[1] - span[0] >= SHARD_SIZE)
-        return islice((start for start, stop in spans if stop - start == SHARD_SIZE), limit)
+        spans = split_by_file(span for span in self._free if span[1] - span[0] >= FILE_SIZE)
+        return islice((start for start, stop in spans if stop - start == FILE_SIZE), limit)
 
     def _choose_files(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> None:
         unfinished = {base: position for base, position in followed.items() if self.ahead(base, position)}
@@ -101,7 +101,7 @@ class FileSupply:
         """Rank a file by its followers, then by the examples that a new reader has to preprocess and discard."""
         return self._num_followers[base], self.ahead(base, base)[0][0] - base
 
-    def _top_up(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> list[ShardLease]:
+    def _top_up(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> list[Lease]:
         """Fill the window of each followed file. The files that wait for their turn at most double the total."""
         num_shares = max(min(len(followed), want.num_open), len(followed) / 2, 1)
         size = math.ceil(want.num_examples / num_shares)
@@ -124,7 +124,7 @@ class FileSupply:
     def _num_expected(self, spans: Spans) -> int:
         """Count the positions of one file that should hold an example."""
         lease = self._catalog.lease_of(spans)
-        return size_of(SpanSet.of([(0, self._lengths.get(lease.key, SHARD_SIZE))]).common(lease.offsets))
+        return size_of(SpanSet.of([(0, self._lengths.get(lease.key, FILE_SIZE))]).common(lease.offsets))
 
     def _epoch_stop(self) -> int:
         """Return the position after the earliest epoch in which this learner can read something, or 0."""
@@ -146,7 +146,7 @@ class FileSupply:
         """Yield the base of each file in a range that has free positions."""
         while (position := self._free.first_from(start)) is not None and position < stop:
             yield (base := base_of(position))
-            start = base + SHARD_SIZE
+            start = base + FILE_SIZE
 
     def _is_readable(self, base: int) -> bool:
         """Return whether a file has free positions that this learner can read, and forget those that it cannot."""

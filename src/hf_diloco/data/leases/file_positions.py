@@ -10,11 +10,11 @@ from itertools import chain
 
 from hf_diloco.core.data_records import (
     COMPONENT_SIZE,
-    SHARD_SIZE,
+    FILE_SIZE,
     DataPlan,
     DataSpec,
     FileWant,
-    ShardLease,
+    Lease,
     Spare,
     base_of,
     rest_of_file,
@@ -69,7 +69,7 @@ class FilePositions(PositionMap):
         bases = {who: self._followed_bases(who, one) for who, one in demand.readers.items()}
         num_followers = Counter(chain.from_iterable(bases.values()))
         others = {who: set(own) for who, own in bases.items() if who != learner_id}
-        leases: list[ShardLease] = []
+        leases: list[Lease] = []
         spare: list[Spare] = []
         for source, number in enumerate(reader.components):
             free = SpanSet(list(chain.from_iterable(self._free_within(span_of(number), reader, demand.taken))))
@@ -144,7 +144,7 @@ class FilePositions(PositionMap):
             demand.taken.add(closed)
         return rest
 
-    def _windows(self, supply: FileSupply, demand: Demand, source: int) -> Iterator[ShardLease]:
+    def _windows(self, supply: FileSupply, demand: Demand, source: int) -> Iterator[Lease]:
         """Lease windows of one source to each reader of a learner."""
         reader = demand.readers[demand.learner_id]
         positions = SpanSet.of([span_of(reader.components[source])])
@@ -167,20 +167,20 @@ class FilePositions(PositionMap):
                     lease = self._catalog.lease_of(rest)._replace(component=source, reader=reader)
                     yield Spare(lease, turns.index(learner_id), len(turns))
 
-    def _trial_leases(self, trial: list[Span], want: FileWant, reader: Reader) -> Iterator[ShardLease]:
+    def _trial_leases(self, trial: list[Span], want: FileWant, reader: Reader) -> Iterator[Lease]:
         """Lease suspect positions. One window is enough to show whether the rest of a file can be read."""
-        for _, lease in self._catalog.shards_in(trial):
+        for _, lease in self._catalog.files_in(trial):
             if self._catalog.is_listed(lease.base, reader.shards):
                 yield _addressed(lease._replace(offsets=SpanQueue(lease.offsets).take(want.num_examples)), want)
 
-    def _spare_files(self, supply: FileSupply, demand: Demand) -> list[ShardLease]:
+    def _spare_files(self, supply: FileSupply, demand: Demand) -> list[Lease]:
         """Return unopened files that no other learner is offered."""
         num_turns, turn = len(demand.readers), sorted(demand.readers).index(demand.learner_id)
         digest = demand.readers[demand.learner_id].shards
         leases = [
             self._catalog.lease_of((rest_of_file(base),))
             for base in supply.unopened(_NUM_SPARE_FILES * num_turns)
-            if base // SHARD_SIZE % num_turns == turn
+            if base // FILE_SIZE % num_turns == turn
             and self._catalog.is_listed(base, digest)
             and not self._catalog.quarantined(base)
         ]
@@ -188,5 +188,5 @@ class FilePositions(PositionMap):
         return sorted(leases, key=lambda lease: (lease.epoch, -lease.base))
 
 
-def _addressed(lease: ShardLease, want: FileWant) -> ShardLease:
+def _addressed(lease: Lease, want: FileWant) -> Lease:
     return lease._replace(component=want.source, reader=want.reader)

@@ -10,13 +10,13 @@ from itertools import cycle
 
 from hf_diloco.core.data_records import (
     COMPONENT_SIZE,
-    SHARD_SIZE,
+    FILE_SIZE,
     DataPlan,
     DataSpec,
     FileEnd,
     FileWant,
+    Lease,
     Need,
-    ShardLease,
     Spare,
     rest_of_file,
     split_keys,
@@ -62,7 +62,7 @@ class FileStock(Stock):
         weights = files.weights or (1.0,) * len(sources)
         self._num_read = [_MIN_LEAD_STEPS * spec.step_size * weight / sum(weights) for weight in weights]
         self._num_steps = 0
-        self._leases: list[ShardLease] = []
+        self._leases: list[Lease] = []
         self._revoked: list[Span] = []
         self._spare: list[Spare] = []
         self._is_scarce = self._was_empty = False  # the latest answer
@@ -97,17 +97,17 @@ class FileStock(Stock):
         for need in self._starved:
             self._holdings[need].held = SpanSet()
 
-    def take(self) -> tuple[tuple[ShardLease, ...], Spans]:
+    def take(self) -> tuple[tuple[Lease, ...], Spans]:
         """Remove and return the new leases, and the positions that the readers must give up."""
         taken = tuple(self._leases), tuple(self._revoked)
         self._leases, self._revoked = [], []
         return taken
 
-    def any_file(self, need: Need) -> ShardLease:
+    def any_file(self, need: Need) -> Lease:
         """Return a file without leasing it, for the steps of a replay that were never merged."""
         index, key = next(self._any_keys[need.source])
-        base = (need.source + 1) * COMPONENT_SIZE - (index + 1) * SHARD_SIZE
-        return ShardLease(need.source, key, 0, ((0, SHARD_SIZE),), base, need.reader)
+        base = (need.source + 1) * COMPONENT_SIZE - (index + 1) * FILE_SIZE
+        return Lease(need.source, key, 0, ((0, FILE_SIZE),), base, need.reader)
 
     def end(self, end: FileEnd) -> None:
         """Record that a file cannot be read beyond a position."""
@@ -155,7 +155,7 @@ class FileStock(Stock):
         """Return the lead. It grows with the steps taken, so that one reader cannot hold most of a small corpus."""
         return max(min(outlook.lead_steps, outlook.steps_left // 2, self._num_steps // 8), _MIN_LEAD_STEPS)
 
-    def _hold(self, lease: ShardLease) -> None:
+    def _hold(self, lease: Lease) -> None:
         assert lease.reader is not None
         if lease.offsets:
             need = Need(lease.reader, lease.component)

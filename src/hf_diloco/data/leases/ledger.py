@@ -3,7 +3,7 @@
 An example is considered trained once its step has been merged in every fragment. Until then it is assigned to one
 learner process, and it is reassigned if that process fails or discards the step. The counts follow from ``join``,
 ``record``, ``merged`` and ``skip``, so they can be restored from a checkpoint and the event tape. The size of the state
-depends on the number of learners, failures and shards, not on the number of examples.
+depends on the number of learners, failures and files, not on the number of examples.
 """
 
 from __future__ import annotations
@@ -173,8 +173,8 @@ class DataLedger:
             for component in data.components:
                 component.num_trained = next(counts, 0)
 
-    def shard_epochs(self, dataset: str) -> tuple[int, ...]:
-        """Return the latest epoch that any learner has been assigned, for each component of a stream of shards."""
+    def file_epochs(self, dataset: str) -> tuple[int, ...]:
+        """Return the latest epoch that any learner has been assigned, for each component of a stream of files."""
         data = self._datasets[dataset]
         assert data.catalog is not None
         held = (reader.held for reader in self._readers.values() if reader.dataset == dataset)

@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import MAX_COMPONENTS, ShardList, split_keys
+from hf_diloco.core.data_records import MAX_COMPONENTS, FileList, split_keys
 from hf_diloco.core.spans import positions_of
 from hf_diloco.data.leases.catalog import Catalog, digest_of
 
@@ -21,7 +21,7 @@ class Changes(NamedTuple):
     num_moved: int  # added to one source and removed from another
 
 
-def matched(catalog: Catalog, files: ShardList) -> ShardList | None:
+def matched(catalog: Catalog, files: FileList) -> FileList | None:
     """Assign each of a learner's sources a known or new component. Return None if none of them is known."""
     if _NUM_SOURCES.sub("", files.family) != _NUM_SOURCES.sub("", catalog.family):
         return None
@@ -42,7 +42,7 @@ def matched(catalog: Catalog, files: ShardList) -> ShardList | None:
     return files._replace(digest=digest, components=tuple(numbers[source] for source in sorted(numbers)))
 
 
-def changes(catalog: Catalog, files: ShardList) -> Changes:
+def changes(catalog: Catalog, files: FileList) -> Changes:
     """Compare a matched list of files with the newest one of the catalog."""
     before = {
         (number, component.key(index))
@@ -55,7 +55,7 @@ def changes(catalog: Catalog, files: ShardList) -> Changes:
     return Changes(len(after - before), len(before - after), len(moved))
 
 
-def _candidates(catalog: Catalog, files: ShardList) -> list[tuple[int, bool, int, int]]:
+def _candidates(catalog: Catalog, files: FileList) -> list[tuple[int, bool, int, int]]:
     """Return the pairs of a source and a component that may be the same, each after two numbers to rank it by."""
     known = [set(split_keys(component.keys)) for component in catalog.components]
     candidates = []
@@ -68,7 +68,7 @@ def _candidates(catalog: Catalog, files: ShardList) -> list[tuple[int, bool, int
     return candidates
 
 
-def _differs_from_shared_samples(catalog: Catalog, files: ShardList) -> bool:
+def _differs_from_shared_samples(catalog: Catalog, files: FileList) -> bool:
     """Compare with the samples that name no source. Such a sample must fit one of the files that have its key."""
     digests = defaultdict(set)
     for name, digest in files.samples:

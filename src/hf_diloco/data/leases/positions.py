@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import UNLIMITED, DataPlan, DataSpec, ShardLease, Spare
+from hf_diloco.core.data_records import UNLIMITED, DataPlan, DataSpec, Lease, Spare
 from hf_diloco.core.messages import DataRequest
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 from hf_diloco.data.leases.coverage import Coverage
@@ -29,7 +29,7 @@ class Demand(NamedTuple):
 class Offer(NamedTuple):
     """The answer to a :class:`Demand`. The fields are those of :class:`~hf_diloco.core.messages.DataLease`."""
 
-    leases: tuple[ShardLease, ...]
+    leases: tuple[Lease, ...]
     spare: tuple[Spare, ...]
     is_scarce: bool
     bookmark: str = ""
@@ -93,8 +93,8 @@ class IndexedPositions(PositionMap):
         spare = self._spare(SpanSet.of([*demand.taken, *spans, *self.data.quarantine.withheld]))
         turn = sorted(demand.readers).index(demand.learner_id)
         return Offer(
-            leases=(ShardLease.of(spans),) if spans else (),
-            spare=(Spare(ShardLease.of(spare), turn, len(demand.readers)),),
+            leases=(Lease.of(spans),) if spans else (),
+            spare=(Spare(Lease.of(spare), turn, len(demand.readers)),),
             is_scarce=size_of(spans) < demand.request.num_wanted,
         )
 

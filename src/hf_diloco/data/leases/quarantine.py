@@ -16,12 +16,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault
+from hf_diloco.core.data_records import FILE_SIZE, DataFault
 from hf_diloco.core.spans import Spans, SpanSet, size_of
 from hf_diloco.data.leases.bad_rows import BadRows
 
 _MIN_FAILURES = 3
-_MIN_SHARD_FAILURES = 2  # a kill cannot be mistaken for an error in reading a shard
+_MIN_SHARD_FAILURES = 2  # a kill cannot be mistaken for an error in reading a file
 _MAX_SUSPECT_BATCHES, _MAX_SUSPECT_FILES = 64, 1024  # older ones are released
 _EXPOSED_STEPS = 8  # steps during which an unrelated failure would be blamed on a suspect
 _MAX_COINCIDENCE = 1e-3  # accepted probability that unrelated failures confirm a suspect
@@ -31,7 +31,7 @@ _NO_ERROR = "The process ended or stalled without reporting an error. See the lo
 
 
 class Skipped(NamedTuple):
-    """A batch, a row or the rest of a shard that is not trained on."""
+    """A batch, a row or the rest of a file that is not trained on."""
 
     dataset: str
     fault: DataFault
@@ -59,7 +59,7 @@ class Skipped(NamedTuple):
 
     @property
     def _offset(self) -> int:
-        return self.fault.spans[0][0] % SHARD_SIZE
+        return self.fault.spans[0][0] % FILE_SIZE
 
 
 @dataclass

@@ -5,7 +5,7 @@ A file is identified by its source and key, never by its name: after ``reshard()
 
 from __future__ import annotations
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, ShardLease
+from hf_diloco.core.data_records import FILE_SIZE, DataFault, Lease
 from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState
@@ -15,7 +15,7 @@ def is_skipped(data: DatasetState, fault: DataFault) -> bool:
     """Return whether the data of a fault is already excluded. For a file, this holds in every epoch."""
     if fault.is_shard:
         file = file_of(data, fault)
-        return file.offsets[0][0] >= _readable(data, file).get(file.key, SHARD_SIZE)
+        return file.offsets[0][0] >= _readable(data, file).get(file.key, FILE_SIZE)
     batches = (item.fault for item in data.quarantine.skipped if item.is_batch)
     return any(not SpanSet.of(batch.spans).missing(fault.spans) for batch in batches)
 
@@ -56,20 +56,20 @@ def retry_files(data: DatasetState) -> None:
 def forget_repaired(data: DatasetState, trained: SpanSet) -> None:
     """Stop listing the retried files that have now been trained on beyond the point at which they failed."""
     assert data.catalog is not None
-    reached = {(file.component, file.key): file.offsets[-1][1] for _, file in data.catalog.shards_in(trained)}
+    reached = {(file.component, file.key): file.offsets[-1][1] for _, file in data.catalog.files_in(trained)}
     for item in list(data.quarantine.retried):
         file = file_of(data, item.fault)
         if reached.get((file.component, file.key), 0) > file.offsets[0][0]:
             data.quarantine.retried.remove(item)
 
 
-def file_of(data: DatasetState, fault: DataFault) -> ShardLease:
+def file_of(data: DatasetState, fault: DataFault) -> Lease:
     """Return the file that a fault concerns, with the offsets that cannot be read."""
     assert data.catalog is not None
-    return next(data.catalog.shards_in(fault.spans))[1]
+    return next(data.catalog.files_in(fault.spans))[1]
 
 
-def _readable(data: DatasetState, file: ShardLease) -> dict[str, int]:
+def _readable(data: DatasetState, file: Lease) -> dict[str, int]:
     assert data.catalog is not None
     return data.catalog.components[file.component].readable
 

@@ -29,7 +29,7 @@ class Reader:
     discarded_steps: SpanSet = field(default_factory=SpanSet)  # missing from the merges of some fragment
     failed_once: SpanSet = field(default_factory=SpanSet)  # positions of discarded steps
     failed_twice: SpanSet = field(default_factory=SpanSet)  # never leased to it again, so a broken learner stops
-    shards: str = ""  # digest of its list of shards
+    shards: str = ""  # digest of its list of files
     has_trained: bool = False  # one of its steps has been merged in every fragment
     num_faults: int = 0  # since the last such step
     fault_step: int = 0  # the step of its latest fault
@@ -53,9 +53,9 @@ class DatasetState:
     num_repeated: int = 0
     epoch_ends: tuple[int, ...] = ()
     num_skipped: int = 0
-    num_empty: int = 0  # positions beyond the end of a shard, or in a shard that was removed
+    num_empty: int = 0  # positions beyond the end of a file, or in a file that was removed
     num_empty_first: int = 0  # those of the first epoch
-    catalog: Catalog | None = None  # of a stream that is leased by shard
+    catalog: Catalog | None = None  # of a stream that is leased by file
     quarantine: Quarantine = field(default_factory=Quarantine)
     checks: dict[int, int] = field(default_factory=dict)  # the latest of StepData.checks
     is_consistent: bool = True  # no check has differed

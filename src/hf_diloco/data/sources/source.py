@@ -34,7 +34,7 @@ class Source:
     lengths: Sequence[int] = ()  # of the examples, for length grouping
     order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
     first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
-    split: SplitStream | None = None  # of a stream whose shards can be read separately
+    split: SplitStream | None = None  # of a stream whose files can be read separately
     why_unsplit: str = ""  # for any other stream of examples
     set_epoch: Callable[[int], None] | None = None  # of a stream, if the dataset's own method is not enough
     passes: Passes | None = None  # of a stream whose order depends on its earlier passes
@@ -44,7 +44,7 @@ class Source:
     non_blocking: bool = False
     warmup_steps: int = 0  # of the learning-rate schedule, if given as a number of steps
     decay_steps: int = 0  # likewise, at the end of the schedule
-    bookmark: str = ""  # the position in a stream of shards, from the checkpoint that the learner resumes from
+    bookmark: str = ""  # the position in a stream of files, from the checkpoint that the learner resumes from
 
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
         """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""

@@ -1,4 +1,4 @@
-"""Describes a stream of examples: its fingerprint, its shards, and any repetition of its examples."""
+"""Describes a stream of examples: its fingerprint, its files, and any repetition of its examples."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import datasets
 import torch
 
-from hf_diloco.core.data_records import ShardList
+from hf_diloco.core.data_records import FileList
 from hf_diloco.data.readers.files.names import KEY_VERSION, source_name
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
@@ -20,7 +20,7 @@ from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded
 from hf_diloco.data.sources.probe import StreamProbe, probe_stream
 from hf_diloco.data.sources.source import Source
 
-_FAMILY = "shards"  # streams are told apart by their shards, so that their preprocessing may change
+_FAMILY = "shards"  # streams are told apart by their files, so that their preprocessing may change
 _MAX_REPEATS = 256
 
 
@@ -35,7 +35,7 @@ def described(source: Source) -> Source:
     size = len(dataset) if isinstance(dataset, Sized) else None
     source = replace(source, spec=source.spec._replace(epoch_size=size, seed=torch.initial_seed() % 2**48))
     try:
-        source = _with_shards(source)
+        source = _with_files(source)
     except NotSplittableError as error:
         source = replace(source, why_unsplit=str(error))
     probe = _probe(source)
@@ -75,7 +75,7 @@ def _probe(source: Source) -> StreamProbe:
             if not is_environment_error(error):
                 return StreamProbe(
                     Fingerprints(_FAMILY, "")
-                )  # a file is corrupt, which the reader of that shard reports
+                )  # a file is corrupt, which the reader of that file reports
             wait_to_retry(error, "the start of the training stream", num_retries)
             num_retries += 1
 
@@ -85,7 +85,7 @@ def _may_repeat(source: Source) -> bool:
     return source.split is None or source.split.has_batched_map
 
 
-def _with_shards(source: Source) -> Source:
+def _with_files(source: Source) -> Source:
     split = SplitStream(source.dataset)
     num_readers = source.num_ranks * max(source.loader.num_workers, 1)
     if sum(len(component.shards) for component in split.components) == 1:
@@ -93,7 +93,7 @@ def _with_shards(source: Source) -> Source:
     keys = tuple("".join(component.shards) for component in split.components)
     former_keys = tuple("".join(one.former_key for one in part.shards.values()) for part in split.components)
     num_batches = 2 + (source.loader.prefetch_factor or 0)  # one is trained on, and one is read ahead
-    shards = ShardList(
+    shards = FileList(
         f"{_FAMILY}-{len(keys)}",
         keys,
         split.samples(),

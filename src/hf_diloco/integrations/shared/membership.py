@@ -35,7 +35,7 @@ from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.data.feed import DataFeed, SpanFeed
-from hf_diloco.learner.data.file_feed import ShardFeed
+from hf_diloco.learner.data.file_feed import FileFeed
 from hf_diloco.learner.data.overlap import OverlapReporter
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.groups import hang_timeout_of_rank, new_gloo_group
@@ -190,7 +190,7 @@ class Membership:
         if self.learner.data_plan is None:
             logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", self)
             return
-        kind = SpanFeed if self.learner.data_plan.spec.shards is None else ShardFeed
+        kind = SpanFeed if self.learner.data_plan.spec.shards is None else FileFeed
         feed = self.feed = kind(self._source, self.learner, self._data_group, self._parameters.trainable.values())
         self._overlap.is_verified = self._source.is_stable and feed.spec.order not in ("random", "by_length")
         is_at_start = self.learner.global_step <= self._resumed_at

@@ -85,7 +85,7 @@ class DataFeed(ABC):
 
     @property
     def bookmark(self) -> str:
-        """The run's latest known position in a stream of shards. Only rank 0 receives new ones."""
+        """The run's latest known position in a stream of files. Only rank 0 receives new ones."""
         received = self._learner.data.cursor.bookmark if isinstance(self._learner, Leader) else ""
         return received or self.source.bookmark
 

@@ -1,4 +1,4 @@
-"""Supplies the training loop with batches from the shards of a stream that the syncer leased to this learner."""
+"""Supplies the training loop with batches from the files of a stream that the syncer leased to this learner."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import NamedTuple
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, FileEnd, Need, RowCount, ShardLease, rest_of_file
+from hf_diloco.core.data_records import FILE_SIZE, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
-from hf_diloco.data.readers.files.reader import ShardBatch, ShardReader
+from hf_diloco.data.readers.files.reader import FileBatch, FileReader
 from hf_diloco.data.readers.files.whole_files import addressed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blameless
@@ -24,27 +24,27 @@ _MAX_NAMED_LEASES = 1 << 14
 class _RankState(NamedTuple):
     """What one rank tells the others after trying to load a batch."""
 
-    spans: Spans | None  # of its batch; None if it needs more shards first
+    spans: Spans | None  # of its batch; None if it needs more files first
     epoch: int
     needs: tuple[Need, ...]
     ends: tuple[FileEnd, ...]
-    empty: Spans  # positions beyond the end of a shard
+    empty: Spans  # positions beyond the end of a file
     faults: tuple[DataFault, ...]
     checks: tuple[tuple[int, int], ...]
     rows: tuple[RowCount, ...]
 
 
-class ShardFeed(DataFeed):
-    """Loads the batches of one rank from its own shards. The ranks exchange their positions once per batch."""
+class FileFeed(DataFeed):
+    """Loads the batches of one rank from its own files. The ranks exchange their positions once per batch."""
 
     def __init__(
         self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None, parameters: Iterable[Tensor]
     ) -> None:
         super().__init__(source, learner, group, parameters)
-        self._reader = ShardReader(source, self._plan)
+        self._reader = FileReader(source, self._plan)
         self._is_due = False  # a step has ended since the readers were last given their new windows
         self._epoch = 0  # of the last batch that the loop received
-        self._leases: dict[int, ShardLease] = {}  # by base position, those of all ranks, to name their examples
+        self._leases: dict[int, Lease] = {}  # by base position, those of all ranks, to name their examples
 
     @property
     def is_at_break(self) -> bool:
@@ -80,8 +80,8 @@ class ShardFeed(DataFeed):
         self._reader.close()
 
     def _load(self) -> Batch | None:
-        """Load the next batch on every rank. Return None if training ends while a rank waits for a shard."""
-        own: ShardBatch | None = None
+        """Load the next batch on every rank. Return None if training ends while a rank waits for a file."""
+        own: FileBatch | None = None
         while True:
             error = None
             try:
@@ -115,7 +115,7 @@ class ShardFeed(DataFeed):
         """Return, on all ranks, whether some of the positions may have caused a failure before."""
         return self._all_gather(isinstance(self._learner, Leader) and bool(self._learner.data.watched(spans)))[0]
 
-    def _state(self, batch: ShardBatch | None, error: Exception | None) -> _RankState:
+    def _state(self, batch: FileBatch | None, error: Exception | None) -> _RankState:
         """Describe this rank's batch or the error in collating it, and take the findings of its reader."""
         reader = self._reader
         faults = []
@@ -161,7 +161,7 @@ class ShardFeed(DataFeed):
     def _names(self, spans: Spans) -> tuple[str, ...]:
         names = []
         for position in positions_of(spans):
-            offset = position % SHARD_SIZE
+            offset = position % FILE_SIZE
             lease = self._leases.get(position - offset)
             file = self._reader.split.components[lease.component].shards[lease.key].label if lease else "?"
             names.append(f"{file}:{offset}")

@@ -1,4 +1,4 @@
-"""Builds batches from several shards at a time, in the main process or in one DataLoader worker."""
+"""Builds batches from several files at a time, in the main process or in one DataLoader worker."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ import fsspec.asyn
 from torch.utils.data import Dataset, get_worker_info
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from hf_diloco.core.data_records import DataPlan, FileEnd, ShardLease
+from hf_diloco.core.data_records import DataPlan, FileEnd, Lease
 from hf_diloco.core.spans import Span
-from hf_diloco.data.readers.files.open_file import Example, Findings, OpenShard
+from hf_diloco.data.readers.files.open_file import Example, Findings, OpenFile
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.whole_files import WholeFiles
 from hf_diloco.data.readers.files.windows import LeaseQueue, Windows
 from hf_diloco.errors import ConfigError
 
-_MAX_INITIAL_FAILURES = 16  # shards that may fail before the first example, until the script is blamed instead
+_MAX_INITIAL_FAILURES = 16  # files that may fail before the first example, until the script is blamed instead
 
-Reads = tuple[tuple[ShardLease, int, int], ...]  # leases, each with the start and stop of a range of offsets
+Reads = tuple[tuple[Lease, int, int], ...]  # leases, each with the start and stop of a range of offsets
 
 
 @dataclass
 class Delivery:
     """The changes to a mixer's leases since its last batch."""
 
-    leases: list[ShardLease] = field(default_factory=list)
+    leases: list[Lease] = field(default_factory=list)
     revoked: list[Span] = field(default_factory=list)
 
 
@@ -57,8 +57,8 @@ class _Component:
     epoch: int = -1
 
 
-class ShardMixer(Dataset[Mixed]):
-    """Takes examples from its open shards in turn. Indexing it with a ``Delivery`` returns the next batch.
+class FileMixer(Dataset[Mixed]):
+    """Takes examples from its open files in turn. Indexing it with a ``Delivery`` returns the next batch.
 
     It is a map-style dataset so that a ``DataLoader`` runs it in workers, each of which keeps its own copy.
 
@@ -67,8 +67,8 @@ class ShardMixer(Dataset[Mixed]):
         plan: Gives the run's seed and the number of files to mix.
         batch_size: Examples per batch.
         collate: Turns a list of examples into a batch.
-        batches_per_opening: Batches after which one more shard is opened. Opening them gradually
-            keeps a restart short, and keeps shards of equal length from ending together.
+        batches_per_opening: Batches after which one more file is opened. Opening them gradually
+            keeps a restart short, and keeps files of equal length from ending together.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class ShardMixer(Dataset[Mixed]):
         self._findings = Findings()
         self._ends: list[FileEnd] = []
         self._components = [_Component(component.weight, self._new_queue(plan)) for component in stream.components]
-        self._batch: list[tuple[ShardLease, Example]] = []
+        self._batch: list[tuple[Lease, Example]] = []
         self._epoch = self._num_batches = self._num_requests = 0
 
     def __getitem__(self, delivery: Delivery) -> Mixed:
@@ -150,10 +150,10 @@ class ShardMixer(Dataset[Mixed]):
     def _new_queue(self, plan: DataPlan) -> LeaseQueue:
         return Windows(self._open, self._findings, self._ends) if plan.has_windows else WholeFiles(self._open)
 
-    def _open(self, lease: ShardLease) -> OpenShard:
-        return OpenShard(self._stream, lease, self._seed, self._findings)
+    def _open(self, lease: Lease) -> OpenFile:
+        return OpenFile(self._stream, lease, self._seed, self._findings)
 
-    def _check_readable(self, shard: OpenShard) -> None:
+    def _check_readable(self, shard: OpenFile) -> None:
         if shard.error is not None and len(self._findings.failed) >= _MAX_INITIAL_FAILURES:
             raise shard.error
         num_shards = sum(len(component.shards) for component in self._stream.components)
@@ -168,8 +168,8 @@ class ShardMixer(Dataset[Mixed]):
             )
 
 
-def _reads(batch: Sequence[tuple[ShardLease, Example]]) -> Reads:
-    spans: dict[ShardLease, list[list[int]]] = {}
+def _reads(batch: Sequence[tuple[Lease, Example]]) -> Reads:
+    spans: dict[Lease, list[list[int]]] = {}
     for lease, example in batch:
         own = spans.setdefault(lease, [])
         if own and own[-1][1] == example.offset:

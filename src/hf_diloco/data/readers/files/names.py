@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import datasets
 import xxhash
 
-from hf_diloco.core.data_records import shard_key
+from hf_diloco.core.data_records import file_key
 from hf_diloco.data.readers.read_errors import wait_to_retry
 from hf_diloco.data.sources.fingerprint import content_of
 
-KEY_VERSION = 1  # see ShardList.version
+KEY_VERSION = 1  # see FileList.version
 
 _COMMIT = re.compile(r"@[0-9a-f]{40}(?=/)")  # of a Hub repository
 _CREDENTIAL = re.compile(r"sig|token|expir|credential|auth|secret|api_?key|hmac|jwt", re.IGNORECASE)
@@ -25,7 +25,7 @@ _NUM_HASHED_BYTES = 4096  # at each end of a local file
 _NUM_THREADS = 16  # a network file system takes milliseconds to open a file
 
 
-class ShardName(NamedTuple):
+class FileName(NamedTuple):
     """How a file is shown to the user, and how it is recognized on other machines."""
 
     label: str
@@ -34,7 +34,7 @@ class ShardName(NamedTuple):
     local_path: str = ""
 
 
-def name_of(arguments: Sequence[Any]) -> ShardName:
+def name_of(arguments: Sequence[Any]) -> FileName:
     """Name a file after the arguments of its reader: a path and perhaps its row groups, or any other values.
 
     The directory of a local file is left out, because machines mount a corpus in different places.
@@ -44,20 +44,20 @@ def name_of(arguments: Sequence[Any]) -> ShardName:
     others = [value for value in values if not isinstance(value, str | PurePath)]
     digest = xxhash.xxh64_hexdigest(content_of(others)) if others else ""
     if not paths:
-        return ShardName(f"shard {others[0] if others and isinstance(others[0], int) else digest}", digest, digest)
+        return FileName(f"shard {others[0] if others and isinstance(others[0], int) else digest}", digest, digest)
     member, _, path = paths[0].rpartition("::")  # as in zip://member::archive
     member = member.partition("?")[0]
     if os.path.isfile(path):
         identity = f"{os.path.basename(path)} {os.path.getsize(path)} {digest}"
-        return ShardName(path, identity + member, identity, path)
+        return FileName(path, identity + member, identity, path)
     path, _, query = _COMMIT.sub("", path).partition("?") if "://" in path else (path, "", "")
     # The query of a signed URL changes with every signature, while any other query may select the file.
     is_signed = any(_CREDENTIAL.search(parameter.partition("=")[0]) for parameter in query.split("&"))
     identity = f"{path} {digest}"
-    return ShardName(path[:300], identity + member + ("" if is_signed else query), identity)
+    return FileName(path[:300], identity + member + ("" if is_signed else query), identity)
 
 
-def keys_of(names: Sequence[ShardName]) -> list[str]:
+def keys_of(names: Sequence[FileName]) -> list[str]:
     """Return a distinct key for each file. Local files of equal name and size are told apart by their content."""
     paths = list({name.local_path for name in names if name.local_path})
     with ThreadPoolExecutor(_NUM_THREADS) as pool:
@@ -65,7 +65,7 @@ def keys_of(names: Sequence[ShardName]) -> list[str]:
     return _numbered([(name.label, name.identity + contents.get(name.local_path, "")) for name in names])
 
 
-def former_keys_of(names: Sequence[ShardName]) -> list[str]:
+def former_keys_of(names: Sequence[FileName]) -> list[str]:
     """Return the keys that release 0.4.0 gave the files."""
     return _numbered([(name.label, name.former_identity) for name in names])
 
@@ -84,7 +84,7 @@ def _numbered(names: Sequence[tuple[str, str]]) -> list[str]:
     attempts: Counter[str] = Counter()
     for index in sorted(range(len(names)), key=names.__getitem__):
         _, identity = names[index]
-        while (key := shard_key(f"{identity!a} {attempts[identity]}")) in used:
+        while (key := file_key(f"{identity!a} {attempts[identity]}")) in used:
             attempts[identity] += 1
         keys[index] = key
         used.add(key)

@@ -1,4 +1,4 @@
-"""Reads the leased examples of one shard, and retries after errors."""
+"""Reads the leased examples of one file, and retries after errors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hf_diloco.core.data_records import COMPONENT_SIZE, RowCount, ShardLease
+from hf_diloco.core.data_records import COMPONENT_SIZE, Lease, RowCount
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.stream_stages import Tally
 from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
@@ -19,7 +19,7 @@ _ROWS_PER_COUNT = 1024  # while none of them is bad
 class ReadError(NamedTuple):
     """Data that could not be read or preprocessed."""
 
-    lease: ShardLease
+    lease: Lease
     offset: int
     file: str
     error: str
@@ -27,9 +27,9 @@ class ReadError(NamedTuple):
 
 @dataclass
 class Findings:
-    """What a reader has learned about its shards, apart from their examples."""
+    """What a reader has learned about its files, apart from their examples."""
 
-    ended: list[tuple[ShardLease, int]] = field(default_factory=list)  # with the length of the shard
+    ended: list[tuple[Lease, int]] = field(default_factory=list)  # with the length of the file
     failed: list[ReadError] = field(default_factory=list)  # nothing from this offset on can be read
     rows: list[RowCount] = field(default_factory=list)
     checks: list[tuple[int, int]] = field(default_factory=list)
@@ -42,21 +42,21 @@ class Findings:
 
 
 class Example(NamedTuple):
-    """A preprocessed example and its offset in its shard."""
+    """A preprocessed example and its offset in its file."""
 
     offset: int
     value: Any
     num_rows: float  # of the mixture that went into it, on average
 
 
-class OpenShard:
-    """Reads the examples of a lease. The shard is preprocessed from its start, and unleased examples are discarded.
+class OpenFile:
+    """Reads the examples of a lease. The file is preprocessed from its start, and unleased examples are discarded.
 
     Attributes:
-        error: The exception that ended the shard early, if any.
+        error: The exception that ended the file early, if any.
     """
 
-    def __init__(self, stream: SplitStream, lease: ShardLease, seed: int, findings: Findings) -> None:
+    def __init__(self, stream: SplitStream, lease: Lease, seed: int, findings: Findings) -> None:
         self.lease = lease
         self.error: Exception | None = None
         self._stream = stream
@@ -74,7 +74,7 @@ class OpenShard:
         """Return the next leased example, or None after the last one or an error in the data.
 
         Raises:
-            ConnectionError: The shard could not be reached for several minutes.
+            ConnectionError: The file could not be reached for several minutes.
         """
         while not self._ready and self._unread and not self._has_ended and self.error is None:
             try:
@@ -137,7 +137,7 @@ class OpenShard:
                 self._unread.appendleft((offset + 1, stop))
 
     def _retry(self, error: Exception) -> None:
-        """Start the shard again. An error that is not known to be transient gets one more attempt."""
+        """Start the file again. An error that is not known to be transient gets one more attempt."""
         if is_environment_error(error) or not self._shard.is_reachable():
             wait_to_retry(error, self._shard.label, self._num_retries)
             self._num_retries += 1

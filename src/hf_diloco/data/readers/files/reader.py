@@ -1,4 +1,4 @@
-"""Loads the batches of one rank from the shards of a stream that are leased to it."""
+"""Loads the batches of one rank from the files of a stream that are leased to it."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataPlan, FileEnd, Need, RowCount, ShardLease
+from hf_diloco.core.data_records import DataPlan, FileEnd, Lease, Need, RowCount
 from hf_diloco.core.spans import Spans, SpanSet
-from hf_diloco.data.readers.files.mixer import Delivery, Mixed, Reads, ShardMixer
+from hf_diloco.data.readers.files.mixer import Delivery, FileMixer, Mixed, Reads
 from hf_diloco.data.readers.files.open_file import ReadError
 from hf_diloco.data.readers.files.whole_files import NUM_FIRST_LEASES
 from hf_diloco.data.sources.source import Source
@@ -20,7 +20,7 @@ from hf_diloco.data.sources.source import Source
 logger = logging.getLogger(__name__)
 
 
-class ShardBatch(NamedTuple):
+class FileBatch(NamedTuple):
     """The model inputs for one rank, and where they came from."""
 
     inputs: Any
@@ -38,7 +38,7 @@ class _Worker:
     epoch: int | None = None
 
 
-class ShardReader:
+class FileReader:
     """Deals leases to the DataLoader workers of one rank, and returns their batches in turn.
 
     The batches depend only on the sequence of calls, never on timing, so that a run can be replayed. The caller clears
@@ -47,7 +47,7 @@ class ShardReader:
     Attributes:
         split: The stream, with the keys that the run uses for its files.
         ends: Where files have ended or failed. Unlike the next two, they are known before the first example is read.
-        ended: Leases whose shard has ended, with its length.
+        ended: Leases whose file has ended, with its length.
         failed: Leases that cannot be read from some offset on.
         rows: Counts of the rows that were preprocessed, and of those that raised and were left out.
         checks: Keys and digests of data on which all learners must agree.
@@ -60,7 +60,7 @@ class ShardReader:
         self.split = source.split.as_version(plan.spec.shards.version)
         self.split.is_legacy = not plan.has_windows
         self.ends: list[FileEnd] = []
-        self.ended: list[tuple[ShardLease, int]] = []
+        self.ended: list[tuple[Lease, int]] = []
         self.failed: list[ReadError] = []
         self.rows: list[RowCount] = []
         self.checks: list[tuple[int, int]] = []
@@ -73,7 +73,7 @@ class ShardReader:
         self._by_reader = dict(enumerate(self._workers, source.rank * len(self._workers)))
         self._epoch = 0
         self._turns = cycle(self._workers)
-        mixer = ShardMixer(
+        mixer = FileMixer(
             self.split,
             plan=plan,
             batch_size=source.batch_size // source.num_ranks,
@@ -102,7 +102,7 @@ class ShardReader:
             for _ in range(count)
         )
 
-    def add(self, lease: ShardLease) -> None:
+    def add(self, lease: Lease) -> None:
         """Pass a lease to its reader, if that belongs to this rank."""
         if lease.reader in self._by_reader:
             worker = self._by_reader[lease.reader]
@@ -116,7 +116,7 @@ class ShardReader:
             worker.unsent.revoked += spans
             worker.unsent.leases = [lease.within(revoked.missing(lease.spans)) for lease in worker.unsent.leases]
 
-    def next_batch(self) -> ShardBatch | None:
+    def next_batch(self) -> FileBatch | None:
         """Return the next batch, or None if more leases are needed first."""
         if self._answers is None:
             assert self._loader is not None
@@ -134,7 +134,7 @@ class ShardReader:
             self.loading = ()
         worker.epoch = mixed.epoch
         self._epoch = max(self._epoch, min(one.epoch for one in self._workers if one.epoch is not None))
-        return ShardBatch(mixed.inputs, self._epoch, mixed.reads)
+        return FileBatch(mixed.inputs, self._epoch, mixed.reads)
 
     def close(self) -> None:
         """Stop the DataLoader workers."""

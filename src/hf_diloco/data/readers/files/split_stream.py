@@ -1,6 +1,6 @@
-"""Splits a ``datasets.IterableDataset`` into shards that can each be read alone, through the script's own pipeline.
+"""Splits a ``datasets.IterableDataset`` into files that can each be read alone, through the script's own pipeline.
 
-The output of a shard depends only on its file and a seed, so an offset in it is an exact position. The public API of
+The output of a file depends only on its file and a seed, so an offset in it is an exact position. The public API of
 ``datasets`` cannot provide this: ``state_dict`` drops the contents of a shuffle buffer, ``shard`` cuts a mixture to its
 shortest file, and neither names the files. This module therefore inspects the stages of the pipeline, and refuses any
 that it does not know.
@@ -27,10 +27,10 @@ from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedDecod
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
 
-MAX_OPEN_SHARDS = 8  # that a reader mixes; they share the size of the script's shuffle buffer
+MAX_OPEN_FILES = 8  # that a reader mixes; they share the size of the script's shuffle buffer
 _NUM_SAMPLES = 3
-_MIN_ROWS = 8  # of a shard
-_MIN_PACKED_ROWS, _MIN_PACKED_BYTES = 100, 1 << 16  # a packing function drops a partial block at the end of each shard
+_MIN_ROWS = 8  # of a file
+_MIN_PACKED_ROWS, _MIN_PACKED_BYTES = 100, 1 << 16  # a packing function drops a partial block at the end of each file
 
 _FILE_READERS = ("ExamplesIterable", "ArrowExamplesIterable")
 _MAPS = ("MappedExamplesIterable", "FilteredExamplesIterable")
@@ -41,10 +41,10 @@ _OPERATIONS = {"Take": "take", "Repeat": "repeat", "Step": "split_dataset_by_nod
 
 
 class NotSplittableError(Exception):
-    """Raised when a stream cannot be read one shard at a time. The message gives the reason."""
+    """Raised when a stream cannot be read one file at a time. The message gives the reason."""
 
 
-class Shard(NamedTuple):
+class StreamFile(NamedTuple):
     """One file of a stream, and the stages that its rows pass through."""
 
     reader: Any  # the first stage, which holds the list of all files
@@ -52,22 +52,22 @@ class Shard(NamedTuple):
     stages: tuple[Any, ...] = ()
     label: str = ""
     former_key: str = ""  # in runs of version 0
-    version: int = KEY_VERSION  # see ShardList.version
+    version: int = KEY_VERSION  # see FileList.version
 
     def is_reachable(self) -> bool:
         """Return False if the store refuses this file, in which case an error says nothing about its content."""
         return is_reachable(_own_reader(self))
 
 
-class WeightedShards(NamedTuple):
+class WeightedFiles(NamedTuple):
     """One source of a mixture, or the whole stream if it is not a mixture."""
 
     weight: float
-    shards: dict[str, Shard]  # by key
+    shards: dict[str, StreamFile]  # by key
 
 
 class SplitStream:
-    """A stream as weighted components that consist of shards.
+    """A stream as weighted components that consist of files.
 
     Attributes:
         components: The sources of a mixture, in the order of the script.
@@ -76,7 +76,7 @@ class SplitStream:
             and the turns of a mixture could depend on the size of Parquet row groups.
 
     Raises:
-        NotSplittableError: Reading the shards separately would change which examples the stream yields.
+        NotSplittableError: Reading the files separately would change which examples the stream yields.
     """
 
     def __init__(self, dataset: Any) -> None:
@@ -90,7 +90,7 @@ class SplitStream:
         if len(self.components) > MAX_COMPONENTS:
             raise NotSplittableError(f"it mixes more than {MAX_COMPONENTS} datasets")
         self._template = dataset.skip(0)  # a copy with the same features, format and credentials
-        vars(self._template).update(_ex_iterable=_pipeline(self._any_shard(), 0, Tally()), _shuffling=None)
+        vars(self._template).update(_ex_iterable=_pipeline(self._any_file(), 0, Tally()), _shuffling=None)
 
     def as_version(self, version: int) -> SplitStream:
         """Return this stream with the keys and the shuffling that a run of the given version uses."""
@@ -98,7 +98,7 @@ class SplitStream:
             return self
         stream = copy(self)
         stream.components = [
-            WeightedShards(weight, {shard.former_key: shard._replace(version=version) for shard in shards.values()})
+            WeightedFiles(weight, {shard.former_key: shard._replace(version=version) for shard in shards.values()})
             for weight, shards in self.components
         ]
         return stream
@@ -108,8 +108,8 @@ class SplitStream:
         """Whether a function receives several rows at once, and so may pack or repeat them."""
         return any(_is_batched(shard) for component in self.components for shard in component.shards.values())
 
-    def examples(self, shard: Shard, seed: int, tally: Tally) -> Iterator[Any]:
-        """Yield the preprocessed examples of one shard."""
+    def examples(self, shard: StreamFile, seed: int, tally: Tally) -> Iterator[Any]:
+        """Yield the preprocessed examples of one file."""
         dataset = self._template.skip(0)
 
         def batches(pipeline: Any) -> Any:
@@ -122,10 +122,10 @@ class SplitStream:
             yield {name: column[0] for name, column in batch.items()} if isinstance(batch, dict) else batch
 
     def samples(self) -> tuple[tuple[str, str], ...]:
-        """Return a digest of the first raw rows of a few shards, to tell apart files with the same name.
+        """Return a digest of the first raw rows of a few files, to tell apart files with the same name.
 
         Raises:
-            NotSplittableError: The shards are very short, or yield different rows each time.
+            NotSplittableError: The files are very short, or yield different rows each time.
         """
         samples, has_long_shard = [], False
         for source, component in enumerate(self.components):
@@ -143,14 +143,14 @@ class SplitStream:
             raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
 
-    def _any_shard(self) -> Shard:
+    def _any_file(self) -> StreamFile:
         return next(iter(self.components[0].shards.values()))
 
-    def _split(self, stage: Any) -> list[tuple[float, list[Shard]]]:
-        """Return the weight and the shards of each component of a pipeline."""
+    def _split(self, stage: Any) -> list[tuple[float, list[StreamFile]]]:
+        """Return the weight and the files of each component of a pipeline."""
         kind = type(stage).__name__
         if kind in _FILE_READERS:
-            return [(1.0, [Shard(stage, number) for number in range(stage.num_shards)])]
+            return [(1.0, [StreamFile(stage, number) for number in range(stage.num_shards)])]
         if kind == "_ShardStage" and stage.is_by_files:
             shards = self._unmixed(stage.source)
             return [(1.0, [shards[number] for number in stage.parts])]
@@ -176,23 +176,23 @@ class SplitStream:
                 raise NotSplittableError(f"it uses {option}=True")
         return [(weight, _through(stage, shards)) for weight, shards in self._split(stage.ex_iterable)]
 
-    def _unmixed(self, stage: Any) -> list[Shard]:
+    def _unmixed(self, stage: Any) -> list[StreamFile]:
         (_, shards), *others = self._split(stage)
         if others:
             raise NotSplittableError("it skips, concatenates or interleaves the output of interleave_datasets")
         return shards
 
 
-def _is_batched(shard: Shard) -> bool:
+def _is_batched(shard: StreamFile) -> bool:
     return any(getattr(stage, "batched", False) for stage in shard.stages)
 
 
-def _through(stage: Any, shards: Sequence[Shard]) -> list[Shard]:
-    return [Shard(shard.reader, shard.number, (*shard.stages, stage)) for shard in shards]
+def _through(stage: Any, shards: Sequence[StreamFile]) -> list[StreamFile]:
+    return [StreamFile(shard.reader, shard.number, (*shard.stages, stage)) for shard in shards]
 
 
-def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
-    """Apply ``skip(n)`` to the first shards, so that exactly the rows of ``take(n)`` are held out."""
+def _after_skip(shards: list[StreamFile], skip: Any) -> list[StreamFile]:
+    """Apply ``skip(n)`` to the first files, so that exactly the rows of ``take(n)`` are held out."""
     for stage in {stage for shard in shards for stage in shard.stages}:
         if type(stage).__name__ == _SHUFFLE or getattr(stage, "batched", False):
             raise NotSplittableError("it uses skip after shuffle or a batched map")
@@ -210,21 +210,21 @@ def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
     raise NotSplittableError("it skips all of its rows")
 
 
-def _component(weight: float, shards: Sequence[Shard]) -> WeightedShards:
+def _component(weight: float, shards: Sequence[StreamFile]) -> WeightedFiles:
     names = [name_of([values[0] for values in _own_lists(shard).values() if values]) for shard in shards]
     named = zip(shards, names, former_keys_of(names), strict=True)
     labeled = (shard._replace(label=name.label, former_key=key) for shard, name, key in named)
     by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[1].former_key))
-    return WeightedShards(weight, dict(by_path))
+    return WeightedFiles(weight, dict(by_path))
 
 
-def _own_lists(shard: Shard) -> dict[str, list[Any]]:
-    """Return a shard's part of the arguments of its reader. ``datasets`` shards every argument that is a list."""
+def _own_lists(shard: StreamFile) -> dict[str, list[Any]]:
+    """Return a file's part of the arguments of its reader. ``datasets`` splits every argument that is a list."""
     lists = {name: value for name, value in shard.reader.kwargs.items() if isinstance(value, list)}
     return {name: values[shard.number : shard.number + 1] for name, values in lists.items()}
 
 
-def _own_reader(shard: Shard) -> Any:
+def _own_reader(shard: StreamFile) -> Any:
     """Return a copy of the first stage that reads only ``shard``."""
     reader = copy(shard.reader)
     reader.kwargs, reader._state_dict = {**reader.kwargs, **_own_lists(shard)}, None
@@ -236,7 +236,7 @@ def _decodes(stage: Any) -> bool:
     return bool(stage.features and require_decoding(stage.features))
 
 
-def _pipeline(shard: Shard, seed: int, tally: Tally, *, is_legacy: bool = False) -> Any:
+def _pipeline(shard: StreamFile, seed: int, tally: Tally, *, is_legacy: bool = False) -> Any:
     """Build a copy of the script's pipeline that reads only ``shard``."""
     pipeline = _own_reader(shard)
     if not is_legacy:
@@ -249,7 +249,7 @@ def _pipeline(shard: Shard, seed: int, tally: Tally, *, is_legacy: bool = False)
         stage = copy(original)
         stage.ex_iterable, stage._state_dict = pipeline, None
         if kind == _SHUFFLE:
-            stage.buffer_size = max(stage.buffer_size // MAX_OPEN_SHARDS, 1)
+            stage.buffer_size = max(stage.buffer_size // MAX_OPEN_FILES, 1)
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
             stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
@@ -261,7 +261,7 @@ def _pipeline(shard: Shard, seed: int, tally: Tally, *, is_legacy: bool = False)
     return pipeline
 
 
-def _first_rows(shard: Shard, count: int) -> list[bytes] | None:
+def _first_rows(shard: StreamFile, count: int) -> list[bytes] | None:
     """Return the content of the first rows of a file before any preprocessing, or None if they cannot be read."""
     try:
         with seeded(0):

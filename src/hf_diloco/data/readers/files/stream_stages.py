@@ -1,4 +1,4 @@
-"""Stages that are inserted into the pipeline of a ``datasets.IterableDataset`` while it reads a single shard."""
+"""Stages that are inserted into the pipeline of a ``datasets.IterableDataset`` while it reads a single file."""
 
 from __future__ import annotations
 

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
 
-from hf_diloco.core.data_records import Need, ShardLease
+from hf_diloco.core.data_records import Lease, Need
 from hf_diloco.core.spans import Spans
-from hf_diloco.data.readers.files.open_file import OpenShard
+from hf_diloco.data.readers.files.open_file import OpenFile
 from hf_diloco.data.readers.files.windows import Taken
 
 NUM_FIRST_LEASES = 2  # one file to open, and one that waits
@@ -17,13 +17,13 @@ NUM_FIRST_LEASES = 2  # one file to open, and one that waits
 class WholeFiles:
     """A :class:`~hf_diloco.data.readers.files.windows.LeaseQueue` that opens the file of each lease anew."""
 
-    def __init__(self, open_file: Callable[[ShardLease], OpenShard]) -> None:
+    def __init__(self, open_file: Callable[[Lease], OpenFile]) -> None:
         self._open_file = open_file
-        self._waiting: list[ShardLease] = []
-        self._files: deque[OpenShard] = deque()  # in the order of their turns
+        self._waiting: list[Lease] = []
+        self._files: deque[OpenFile] = deque()  # in the order of their turns
         self._num_finished = 0
 
-    def add(self, lease: ShardLease) -> None:
+    def add(self, lease: Lease) -> None:
         """Queue a lease."""
         self._waiting.append(lease)
 
@@ -54,7 +54,7 @@ class WholeFiles:
         return Taken(file, example)
 
 
-def addressed(leases: Sequence[ShardLease], needs: Sequence[Sequence[Need]]) -> Iterator[ShardLease]:
+def addressed(leases: Sequence[Lease], needs: Sequence[Sequence[Need]]) -> Iterator[Lease]:
     """Deal leases to the ranks in turn, and within a rank to the worker that lacks the most.
 
     Args:

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from hf_diloco.core.data_records import SHARD_SIZE, FileEnd, ShardLease, rest_of_file
+from hf_diloco.core.data_records import FILE_SIZE, FileEnd, Lease, rest_of_file
 from hf_diloco.core.spans import Spans, SpanSet
-from hf_diloco.data.readers.files.open_file import Example, Findings, OpenShard
+from hf_diloco.data.readers.files.open_file import Example, Findings, OpenFile
 
 _NUM_IDLE_FILES = 3  # that stay open without a window, because reopening one means preprocessing its start again
 _MAX_KNOWN_ENDS = 1024
@@ -17,14 +17,14 @@ _MAX_KNOWN_ENDS = 1024
 class Taken(NamedTuple):
     """The result of reading from one file: an example, or the news that the file is finished."""
 
-    file: OpenShard
+    file: OpenFile
     example: Example | None
 
 
 class LeaseQueue(Protocol):
     """The leases that one reader holds of one source."""
 
-    def add(self, lease: ShardLease) -> None:
+    def add(self, lease: Lease) -> None:
         """Queue a lease."""
 
     def revoke(self, spans: Spans) -> None:
@@ -39,9 +39,9 @@ class LeaseQueue(Protocol):
 
 @dataclass
 class _File:
-    lease: ShardLease
+    lease: Lease
     unread: SpanSet = field(default_factory=SpanSet)  # leased positions
-    opened: OpenShard | None = None
+    opened: OpenFile | None = None
     position: int = 0  # of the next example of the opened file
 
 
@@ -54,7 +54,7 @@ class Windows:
         ends: Receives the position of each end.
     """
 
-    def __init__(self, open_file: Callable[[ShardLease], OpenShard], findings: Findings, ends: list[FileEnd]) -> None:
+    def __init__(self, open_file: Callable[[Lease], OpenFile], findings: Findings, ends: list[FileEnd]) -> None:
         self._open_file = open_file
         self._findings = findings
         self._ends = ends
@@ -63,13 +63,13 @@ class Windows:
         self._num_received = self._turn = 0
         self._is_starved = False
 
-    def add(self, lease: ShardLease) -> None:
+    def add(self, lease: Lease) -> None:
         """Queue a window. One that was on its way when the file ended does not open the file again."""
         self._num_received += 1
         self._is_starved = False
         file = self._files.setdefault(lease.base, _File(lease))
         file.unread.add(lease.spans)
-        length = self._lengths.get(lease.base, SHARD_SIZE)
+        length = self._lengths.get(lease.base, FILE_SIZE)
         if file.unread.stop > lease.base + length:
             file.unread.remove([rest_of_file(lease.base + length)])
             self._findings.ended.append((lease, length))

@@ -1,4 +1,4 @@
-"""Tests for reading a stream by its shards, with leases from a plain list instead of a syncer."""
+"""Tests for reading a stream by its files, with leases from a plain list instead of a syncer."""
 
 import errno
 import gzip
@@ -15,10 +15,10 @@ from accelerate import PartialState
 from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
-from hf_diloco.core.data_records import COMPONENT_SIZE, SHARD_SIZE, DataPlan, ShardLease, split_keys
+from hf_diloco.core.data_records import COMPONENT_SIZE, FILE_SIZE, DataPlan, Lease, split_keys
 from hf_diloco.data.readers import read_errors
 from hf_diloco.data.readers.files.names import keys_of, name_of
-from hf_diloco.data.readers.files.reader import ShardReader
+from hf_diloco.data.readers.files.reader import FileReader
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import NotDistributableError
@@ -66,14 +66,14 @@ def keys(source, component=0):
 
 
 def whole_shards(source, component):
-    bases = count(component * COMPONENT_SIZE, SHARD_SIZE)
+    bases = count(component * COMPONENT_SIZE, FILE_SIZE)
     for epoch in count():
         for key in keys(source, component):
-            yield ShardLease(component, key, epoch, ((0, SHARD_SIZE),), next(bases), reader=0)
+            yield Lease(component, key, epoch, ((0, FILE_SIZE),), next(bases), reader=0)
 
 
 def open_reader(source):
-    return ShardReader(source, DataPlan(source.spec, num_open_shards=4, has_windows=True))
+    return FileReader(source, DataPlan(source.spec, num_open_shards=4, has_windows=True))
 
 
 def batches(reader, *leases):
@@ -137,7 +137,7 @@ def test_another_learner_continues_a_shard_exactly():
     random.seed(1)
     source = describe(generated(randomly_ordered).shuffle(buffer_size=200), batch_size=15)
     reader, key = open_reader(source), keys(source)[2]
-    reader.add(ShardLease(0, key, 0, ((20, 25), (90, SHARD_SIZE)), reader=0))
+    reader.add(Lease(0, key, 0, ((20, 25), (90, FILE_SIZE)), reader=0))
     state = random.getstate()
     assert reader.next_batch().inputs == [found[key, offset] for offset in (*range(20, 25), *range(90, 100))]
     assert reader.next_batch() is None
@@ -151,7 +151,7 @@ def test_file_stays_open_between_windows_and_revoked_positions_are_left_out():
     reader, read = open_reader(source), []
     seen.clear()
     for start in (0, 30, 60):
-        reader.add(ShardLease(0, keys(source)[0], 0, ((start, start + 10),), reader=0))
+        reader.add(Lease(0, keys(source)[0], 0, ((start, start + 10),), reader=0))
         read += reader.next_batch().inputs
         reader.revoke(((start + 5, start + 10),))
         assert (reader.next_batch(), reader.needs) == (None, ((0, 0),))
@@ -168,7 +168,7 @@ def test_order_within_a_file_does_not_depend_on_the_mixture(tmp_path):
         reader = open_reader(source)
         for number, part in enumerate(parts):
             base = 0 if part is web else COMPONENT_SIZE
-            reader.add(ShardLease(number, keys(source, number)[0], 0, ((0, 100),), base, reader=0))
+            reader.add(Lease(number, keys(source, number)[0], 0, ((0, 100),), base, reader=0))
         orders.append([number for number in reader.next_batch().inputs if number < 1000][:8])
     assert orders[0] == orders[1] == orders[2] != sorted(orders[0])
 
@@ -235,7 +235,7 @@ def test_row_that_a_map_rejects_costs_only_that_row(batched):
 
     reader, found = first_epoch(generated().map(check, batched=batched))
     assert sorted(found.values()) == [number for number in EVERY_ID if number != 123]
-    first = [one for one in reader.rows if one.position < NUM_FILES * SHARD_SIZE]
+    first = [one for one in reader.rows if one.position < NUM_FILES * FILE_SIZE]
     assert [(one.num_bad, one.error) for one in first if one.num_bad] == [(1, "ValueError: bad row")]
     assert not reader.failed
 
@@ -270,10 +270,10 @@ def test_read_error_is_retried_and_never_blamed_on_the_data(tmp_path, monkeypatc
 def test_failing_collation_names_its_positions():
     source = describe(generated(), collate=lambda examples: 1 / 0)
     reader = open_reader(source)
-    reader.add(ShardLease(0, keys(source)[0], 0, ((5, SHARD_SIZE),), base=SHARD_SIZE, reader=0))
+    reader.add(Lease(0, keys(source)[0], 0, ((5, FILE_SIZE),), base=FILE_SIZE, reader=0))
     with pytest.raises(ZeroDivisionError):
         reader.next_batch()
-    assert reader.loading == ((SHARD_SIZE + 5, SHARD_SIZE + 15),)
+    assert reader.loading == ((FILE_SIZE + 5, FILE_SIZE + 15),)
 
 
 def like_grpo(batch):

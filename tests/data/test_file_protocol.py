@@ -1,4 +1,4 @@
-"""Virtual-time tests of streams that are leased by shard, verified against the batches that the learners received."""
+"""Virtual-time tests of streams that are leased by file, verified against the batches that the learners received."""
 
 import random
 from collections import Counter
@@ -9,7 +9,7 @@ import pytest
 from data_world import SYNC_EVERY, World, hello, sharded
 
 from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import SHARD_SIZE, FileWant, StepData, shard_key
+from hf_diloco.core.data_records import FILE_SIZE, FileWant, StepData, file_key
 from hf_diloco.core.spans import size_of
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import Component, digest_of
@@ -51,7 +51,7 @@ def restart(world, files):
 
 
 def test_each_example_is_read_once_per_epoch_in_a_new_order():
-    world = make_world(total_steps=140)  # enough for the slower learner to finish its shards of the first epoch
+    world = make_world(total_steps=140)  # enough for the slower learner to finish its files of the first epoch
     coverage, first, _ = finish(world)
     assert first == examples_of(FILES)
     assert max(world.reads().values()) == 1
@@ -59,7 +59,7 @@ def test_each_example_is_read_once_per_epoch_in_a_new_order():
     leases = sorted((lease for one in world.learners.values() for lease in one.leases), key=lambda lease: lease.base)
     orders = [[lease.key for lease in leases if lease.epoch == epoch][:10] for epoch in range(2)]
     assert orders[0] != orders[1]
-    assert list(map(shard_key, FILES))[:10] not in orders
+    assert list(map(file_key, FILES))[:10] not in orders
 
 
 def check_random_faults(seed):
@@ -186,7 +186,7 @@ def test_state_of_100_000_shards_is_small_and_does_not_grow():
         world.send = lambda _, lease: setattr(world, "lease", lease)
         world.data.take(0, request, world.rounds, 0.0)
         bases = [shard.base for shard in world.lease.leases]
-        read, empty = tuple((at, at + 1) for at in bases), tuple((at + 1, at + SHARD_SIZE) for at in bases)
+        read, empty = tuple((at, at + 1) for at in bases), tuple((at + 1, at + FILE_SIZE) for at in bases)
         report = ms.DataReport(first_record=0, steps=(StepData(0, read, dropped=empty),), is_settled=True)
         world.data.take(0, report, world.rounds, 0.0)
         sizes.append(len(msgspec.json.encode(world.data.snapshot())))
@@ -198,7 +198,7 @@ def test_state_of_100_000_shards_is_small_and_does_not_grow():
 @pytest.mark.parametrize("seed", range(3))
 def test_every_stretch_of_the_order_draws_evenly_on_files_sorted_by_source(seed):
     component = Component()
-    component.add("", "".join(shard_key(str(index)) for index in range(400)), 0)
+    component.add("", "".join(file_key(str(index)) for index in range(400)), 0)
     first, second = ([component.locate(400 * epoch + turn, seed)[1] for turn in range(400)] for epoch in (0, 1))
     assert sorted(first) == sorted(second) == list(range(400))
     assert first != second
@@ -362,7 +362,7 @@ def test_bookmark_of_release_0_4_keeps_its_keys():
 
 
 def test_sources_with_equal_file_names_are_told_apart_by_their_samples():
-    world, key = make_world(speeds=()), shard_key("file-0")
+    world, key = make_world(speeds=()), file_key("file-0")
     for learner_id, digests in enumerate(["ab", "ab", "ba"]):
         samples = tuple((f"{source}:{key}", digest) for source, digest in enumerate(digests))
         world.data.join(learner_id, hello("new", sharded(FILES, FILES, samples=samples)), has_started=True)
