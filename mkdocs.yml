@@ -18,8 +18,7 @@ plugins:
   - search
 nav:
   - Get started: [Overview: README.md, quickstart.md, pretraining.md, launch.md, support.md]
-  - Adapt a script: [trainer.md, accelerate.md, frameworks.md, data.md, loaders.md, differences.md]
-  - Adapt a script: [trainer.md, accelerate.md, frameworks.md, data.md, bad-data.md, differences.md]
+  - Adapt a script: [trainer.md, accelerate.md, frameworks.md, data.md, loaders.md, bad-data.md, differences.md]
   - Deploy: [gpu.md, plan.md, shards.md, transports.md, security.md]
   - Operate: [monitoring.md, recovery.md, operations.md, tuning.md, performance.md, troubleshooting.md]
   - Evaluate: [quality.md, benchmarks.md, simulate.md, chaos.md]

@@ -97,12 +97,14 @@ def test_all_examples_are_read_despite_random_faults(seed):
 
 def test_long_shards_are_taken_over_at_their_merged_offsets():
     world = make_world({f"long-{number}": 10**6 for number in range(8)}, total_steps=80, speeds=(0.25,))
-    world.after(10, world.start, 0, 0.25)
+    world.run(until=10)
+    merged = Counter(file_key(file) for _, (file, _) in world.in_global_model())
+    world.start(0, 0.25)
     finish(world)
     before, after = world.processes.values()
     resumed = after.leases[0]
     assert resumed.key in [lease.key for lease in before.leases]
-    assert resumed.offsets[0][0] > 50
+    assert resumed.offsets[0][0] == merged[resumed.key] > 0
     assert max(world.in_global_model().values()) == 1
     assert world.reads().total() - len(world.reads()) <= 2 * SYNC_EVERY * BATCH
 

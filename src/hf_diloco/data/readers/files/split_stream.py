@@ -1,6 +1,6 @@
 """Splits a ``datasets.IterableDataset`` into files that can each be read alone, through the script's own pipeline.
 
-The output of a file depends only on its file and a seed, so an offset in it is an exact position. The public API of
+The output of a file depends only on its rows and a seed, so an offset in it is an exact position. The public API of
 ``datasets`` cannot provide this: ``state_dict`` drops the contents of a shuffle buffer, ``shard`` cuts a mixture to its
 shortest file, and neither names the files. This module therefore inspects the stages of the pipeline, and refuses any
 that it does not know.
