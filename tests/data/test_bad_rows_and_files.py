@@ -188,3 +188,7 @@ def test_parquet_row_group_is_read_only_as_far_as_needed(load, tmp_path, monkeyp
     monkeypatch.setattr(parquet, "_BUFFER_BYTES", 1 << 16)
     assert open_files(stream, Findings())[0].next_example().offset == 0
     assert 0 < sum(sizes) < (tmp_path / "0.parquet").stat().st_size / 3
+    sizes.clear()
+    mixture = datasets.interleave_datasets([stream, stream]).shuffle(seed=0, buffer_size=4).map(dict)
+    assert next(iter(parquet.with_reads_on_demand(mixture))) == next(iter(mixture))
+    assert 0 < sum(sizes) < 2 * (tmp_path / "0.parquet").stat().st_size / 3

@@ -10,6 +10,7 @@ from itertools import islice, takewhile
 import torch
 
 from hf_diloco.core.data_records import ShardList
+from hf_diloco.data.readers.files.parquet import with_reads_on_demand
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
 from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded, stream_fingerprints
@@ -47,7 +48,7 @@ def _fingerprints(source: Source) -> Fingerprints | None:
     num_retries = 0
     while True:
         try:
-            return stream_fingerprints(source.dataset, is_reproducible=True)
+            return stream_fingerprints(with_reads_on_demand(source.dataset), is_reproducible=True)
         except Exception as error:
             if not is_environment_error(error):
                 return Fingerprints(_FAMILY, "")  # a file is corrupt, which the reader of that shard reports

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from copy import copy
 from functools import partial
 from typing import IO, Any
 
@@ -31,6 +32,24 @@ def read_on_demand(reader: Any) -> None:
     is_known = isinstance(builder, Parquet) and reader.kwargs.keys() == {"files", "row_groups_list"}
     if is_known and builder.config.fragment_scan_options is None:
         reader.generate_tables_fn = partial(_generate_tables, builder)
+
+
+def with_reads_on_demand(dataset: Any) -> Any:
+    """Return a copy of a whole ``datasets.IterableDataset`` that reads its Parquet files on demand."""
+    dataset = copy(dataset)
+    dataset._ex_iterable = _copy_stages(dataset._ex_iterable)
+    return dataset
+
+
+def _copy_stages(stage: Any) -> Any:
+    stage = copy(stage)
+    if hasattr(stage, "ex_iterables"):
+        stage.ex_iterables = list(map(_copy_stages, stage.ex_iterables))
+    elif hasattr(stage, "ex_iterable"):
+        stage.ex_iterable = _copy_stages(stage.ex_iterable)
+    else:
+        read_on_demand(stage)
+    return stage
 
 
 def _generate_tables(
