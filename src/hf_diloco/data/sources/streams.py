@@ -13,6 +13,7 @@ import torch
 
 from hf_diloco.core.data_records import FileList
 from hf_diloco.data.readers.files.names import KEY_VERSION, source_name
+from hf_diloco.data.readers.files.parquet import with_reads_on_demand
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
 from hf_diloco.data.sources.dataset_state import DatasetState
@@ -70,12 +71,10 @@ def _probe(source: Source) -> StreamProbe:
     num_retries = 0
     while True:
         try:
-            return probe_stream(source.dataset, is_reproducible=True)
+            return probe_stream(with_reads_on_demand(source.dataset), is_reproducible=True)
         except Exception as error:
             if not is_environment_error(error):
-                return StreamProbe(
-                    Fingerprints(_FAMILY, "")
-                )  # a file is corrupt, which the reader of that file reports
+                return StreamProbe(Fingerprints(_FAMILY, ""))  # a file is corrupt, which its reader reports
             wait_to_retry(error, "the start of the training stream", num_retries)
             num_retries += 1
 
