@@ -4,18 +4,21 @@ import itertools
 import os
 import shutil
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import torch
 from faulty_links import FaultyHub
 from stored_runs import RUNS, contents, unpack
 
+from hf_diloco.cli.syncer import _serve
 from hf_diloco.core.settings import config_from_dict
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.syncer.disk.resumption import Resumption
 from hf_diloco.syncer.disk.rollback import all_checkpoints
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import latest_run, run_at_step
+from hf_diloco.syncer.disk.status_file import write_status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.mirror.restore import restore_if_empty
 from hf_diloco.syncer.service import Syncer
@@ -104,6 +107,17 @@ def test_rollback_is_atomic_and_happens_once(run, tmp_path, monkeypatch):
         assert (status.tokens_undone, status.coverage[0].num_skipped) == (MERGED_AT_52, MERGED_AT_52 // 8)
         assert list(all_checkpoints(copy)) == [0]
     assert steps == {0, 52}
+
+
+def test_finished_run_keeps_its_last_step_and_state(tmp_path):
+    run = RunDirectory(unpack("aed0e0f", "finished", tmp_path))
+    saved = latest_run(run)
+    saved.run_spec.config = replace(saved.run_spec.config, total_steps=131)
+    replace(saved, facts=replace(saved.facts, global_step=131)).commit()  # the last merge was at step 129
+    assert start_and_stop(run).outer_step == 131
+    write_status(run.status, {**run.read_status(), "state": "waiting"})
+    assert _serve(config_of(run), "127.0.0.1", 0, run.read_or_make_token(tls=False), None, run, Mock())
+    assert run.load_status().state == "finished"
 
 
 def test_markers_of_format_3_are_honored(run):

@@ -18,7 +18,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.syncer.checkpointing import Checkpointer
 from hf_diloco.syncer.disk import journal
-from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
+from hf_diloco.syncer.disk.checkpoint import checkpoint_paths, checkpoints_by_step
 from hf_diloco.syncer.disk.saved_run import latest_run, read_history, run_at_step
 from hf_diloco.syncer.disk.saver import Saver
 from hf_diloco.syncer.service import Syncer
@@ -222,7 +222,7 @@ def test_lost_merges_are_subtracted_from_totals(tmp_path, monkeypatch):
 
 @fast
 def test_intermediate_checkpoint_supports_export_and_rollback(tmp_path):
-    world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1000)
+    world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1000, rollback_window_seconds=0)
     num_checkpoints = len(world.tape("checkpoint"))
     wait_until(lambda: len(world.tape("checkpoint")) > num_checkpoints + 1, "a checkpoint with merges")
     step = max(checkpoints_by_step(world.directory.checkpoints))
@@ -235,6 +235,19 @@ def test_intermediate_checkpoint_supports_export_and_rollback(tmp_path):
     for index in (1, 2):
         shutil.copytree(tmp_path / f"shard-{index}", world.directory.path / "shards" / str(index))
     expected = saved.tensors()
+
+    # A step that a shard can no longer restore is refused, and the run stays where it was.
+    reached, shard = latest_run(world.directory).facts, tmp_path / "shard-1"
+    world.kill_shards()
+    for path in [shard / "journal", *checkpoint_paths(shard / "checkpoints")[1:]]:
+        shutil.rmtree(path)
+    world.start_shards()
+    with pytest.raises(ConfigError, match="the run was not rolled back"):
+        Syncer(SyncerConfig(**world.settings), world.hub, world.directory, go_back_to=step).run()
+    assert latest_run(world.directory).facts == reached
+    world.kill_shards()
+    shutil.copytree(world.directory.path / "shards" / "1", shard, dirs_exist_ok=True)
+    world.start_shards()
 
     world.syncer = Syncer(SyncerConfig(**world.settings), world.hub, world.directory, go_back_to=step)
     world.syncer_thread = world.start(world.syncer.run)

@@ -22,7 +22,7 @@ from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners,
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import Status, as_status, without_live_values
+from hf_diloco.syncer.disk.status_file import Status, as_status, without_live_values, write_status
 from hf_diloco.syncer.mirror.restore import restore_if_empty
 
 _REFRESH_SECONDS = 0.5
@@ -133,6 +133,11 @@ def _serve(
         display.message("To train it further, pass --extend and start learners with more epochs or steps.")
         if warning := service.mirror.finish(is_finished=True):  # in case the last upload failed
             display.message(warning, style="yellow")
+        if status := directory.load_status():  # a syncer may have died since, while it waited for an extension
+            status.state, status.written_at = "finished", None
+            service.mirror.describe(status)
+            with contextlib.suppress(OSError):
+                write_status(directory.status, status.to_dict())
         return True
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: service.stop())

@@ -108,7 +108,7 @@ class LocalFragment:
             # A pending version is acknowledged when it has been applied.
             return known if message.version == self.version == self.applied.version else None
         if message.base is not None and message.base != self.version:
-            return ms.NeedFull(fragment_index=self.index)
+            return ms.NeedFull(fragment_index=self.index, held=self.version)
         shipped = self.shipped
         merged_id = dict(message.merged_updates).get(learner_id)
         is_merged = shipped is not None and shipped.update.update_id == merged_id

@@ -162,6 +162,7 @@ class NeedFull:
     """Requests a full copy of a fragment. Sent when a global update has a mismatched base version or checksum."""
 
     fragment_index: int
+    held: Version | None = None  # set if only the base was wrong, so that a difference from this version is enough
 
 
 @dataclass(frozen=True, kw_only=True)

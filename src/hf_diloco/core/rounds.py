@@ -353,7 +353,7 @@ class Rounds:
 
     def _on_need_full(self, member: Member, message: ms.NeedFull) -> None:
         member.fragments[message.fragment_index].in_flight = None
-        member.hold(message.fragment_index, None)
+        member.hold(message.fragment_index, message.held)
 
     # Derived actions
 

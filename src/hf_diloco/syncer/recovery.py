@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from hf_diloco.core.messages import Version
 from hf_diloco.core.rounds import Recovered
 from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import DiLoCoError
@@ -16,6 +18,8 @@ from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
+
+Confirm = Callable[[Sequence[Version]], None]  # accepts the restored versions before they are recorded, or raises
 
 
 class Recovery(NamedTuple):
@@ -34,7 +38,14 @@ class Recovery(NamedTuple):
 
 
 def recover(
-    saved: SavedRun, history: History, journal: Path, state: GlobalState, pump: EventPump, tape: Tape, incarnation: int
+    saved: SavedRun,
+    history: History,
+    journal: Path,
+    state: GlobalState,
+    pump: EventPump,
+    tape: Tape,
+    incarnation: int,
+    confirm: Confirm,
 ) -> Recovery:
     """Restore the latest global parameters on all shards after a restart, blocking until every shard is ready.
 
@@ -49,6 +60,7 @@ def recover(
         tape.record(events.Finish(merges=saved.facts.num_merges + len(merges), stopped=True), durable=True)
         raise DiLoCoError(f"{STOPPED_WAITING}: {', '.join(map(str, shards.unrestored))}. The run can be resumed.")
     checkpointed, lost_by_shards = shards.adopt_restored(state)
+    confirm(state.versions)
     merges = [merge for merge in merges if merge.version <= state.versions[merge.fragment_index]]
     lost += lost_by_shards
     protocol = Recovered(

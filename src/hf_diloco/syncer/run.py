@@ -46,7 +46,7 @@ from hf_diloco.syncer.history_check import checkpoint_warning, refusal_of_checkp
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
-from hf_diloco.syncer.recovery import recover
+from hf_diloco.syncer.recovery import Confirm, recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.remote import Reachable, ShardLost
 from hf_diloco.syncer.state import GlobalState
@@ -72,6 +72,7 @@ class RunCoordinator:
         incarnation: int,
         saved: tuple[SavedRun, History] | None = None,
         mirror: Mirror | None = None,
+        confirm: Confirm = lambda _: None,
     ) -> None:
         self.run_spec = run_spec
         self._pump = pump
@@ -106,7 +107,7 @@ class RunCoordinator:
         self.checkpointer = Checkpointer(saver, self._shards, self.state, tape, self._facts, mirror)
         recovered = None
         if saved is not None:
-            recovered = self._resume(*saved, run_directory, incarnation)
+            recovered = self._resume(*saved, run_directory, incarnation, confirm)
             saver.due_at = time.monotonic()
         self.rounds = Rounds(
             run_spec.config,
@@ -115,11 +116,15 @@ class RunCoordinator:
             now=time.monotonic(),
             remote_fragments=self.state.remote,
         )
+        if saved is not None and saved[1].final:
+            self.rounds.outer_step = max(self.rounds.outer_step, saved[0].facts.global_step)
         self._evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self._hangs = Hangs(self.rounds.members, tape)
 
-    def _resume(self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int) -> Recovered:
-        recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation)
+    def _resume(
+        self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int, confirm: Confirm
+    ) -> Recovered:
+        recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation, confirm)
         self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
         self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
@@ -253,7 +258,8 @@ class RunCoordinator:
             case ms.WasReset(at_step=at_step):
                 self._tape.record(events.Reset(learner_id=learner_id, at_step=at_step))
             case ms.NeedFull(fragment_index=index):
-                if 0 <= index < len(self.rounds.current) and self.rounds.members[learner_id].fragments[index].version:
+                is_misfit = message.held is None and 0 <= index < len(self.rounds.current)
+                if is_misfit and self.rounds.members[learner_id].fragments[index].version:
                     self._tape.record(events.Refusal(learner_id=learner_id, fragment_index=index, reason="misfit"))
                 self._handle(learner_id, message)
             case ms.NeedConstants():
@@ -438,6 +444,7 @@ class RunCoordinator:
             gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left),
             ancestry=self.ancestry,
             workload=self.ledger.workload,
+            global_step=self.outer_step,
         )
 
     def save(self) -> None:

@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -331,8 +332,17 @@ class Syncer:
         return self._new_run(run_spec)
 
     def _new_run(self, run_spec: RunSpec, saved: tuple[SavedRun, History] | None = None) -> RunCoordinator:
+        confirm = partial(self._resumption.confirm, self._tape)
         run = RunCoordinator(
-            run_spec, self._links, self._tape, self._directory, self._pump, self._incarnation, saved, self.mirror
+            run_spec,
+            self._links,
+            self._tape,
+            self._directory,
+            self._pump,
+            self._incarnation,
+            saved,
+            self.mirror,
+            confirm,
         )
         run.num_restarts = self._resumption.num_restarts
         run.ancestry = self._resumption.history.ancestry
@@ -426,5 +436,7 @@ def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
     status.tokens_undone = history.ancestry.tokens_undone
     status.total_steps = saved.run_spec.config.total_steps
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
+    if history.final:
+        step = max(step, saved.facts.global_step)
     status.outer_step = min(step, status.total_steps or step)
     return status

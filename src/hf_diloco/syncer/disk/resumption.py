@@ -6,8 +6,10 @@ import contextlib
 import dataclasses
 import json
 import math
+from collections.abc import Sequence
 
 from hf_diloco.core.ancestry import Ancestry
+from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig
 from hf_diloco.errors import ConfigError
 from hf_diloco.syncer import continuation
@@ -25,7 +27,7 @@ class Resumption:
     """The stored run that a syncer starts from. The run is not changed before :meth:`begin`.
 
     Attributes:
-        saved: The checkpoint, or ``None`` for a new run. For a rollback, it is the base that :meth:`begin` commits.
+        saved: The checkpoint, or ``None`` for a new run. For a rollback, it is the base that is yet to be committed.
         history: The events since that checkpoint.
         incarnation: The sequence number of this syncer process.
         num_restarts: How many syncer processes of the run have died, as opposed to being stopped.
@@ -46,6 +48,10 @@ class Resumption:
         latest = latest_run(directory)
         self._base = self._choose_base(latest)
         self.saved = self._base or latest
+        # Each shard deletes its own old checkpoints, so only the shards know whether such a rollback is possible.
+        self._needs_shards = bool(
+            self._rollback and self._base and config.syncer_shards > 1 and not self._base.is_complete
+        )
         self.history = self._read_tape_alone() if self.saved is None else self._read_history(self.saved)
         self.incarnation = self.history.next_incarnation
         self.num_restarts = self.history.num_restarts + self.history.is_running
@@ -145,24 +151,40 @@ class Resumption:
         self.history = self.saved.history_in(self._directory)
 
     def begin(self, tape: Tape) -> SavedRun:
-        """Commit the base checkpoint if there is one, and return the checkpoint to resume with the new settings."""
-        directory = self._directory
-        saved = self._base.commit() if self._base else self.saved
+        """Return the checkpoint to resume, with the new settings. Call :meth:`confirm` once the shards have loaded it."""
+        saved = self.saved
         assert saved is not None
-        # Undone or damaged checkpoints of later steps would be kept in place of the next good ones.
-        is_rollback = self._rollback is not None
-        archive_newer_checkpoints(
-            directory, saved.checkpoint.outer_step, saved.checkpoint.path, with_journal=is_rollback
-        )
-        if self._rollback is not None:
-            self._record_rollback(self._rollback, tape)
+        if not self._needs_shards:
+            self._commit(tape)
         run_spec = self._resized or saved.run_spec
         if self._resized is not None:
             tape.record(events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs))
             saved = saved.with_spec(run_spec)
         changed = {name: getattr(self._config, name) for name in MAY_CHANGE if name != "total_steps"}
-        run_spec.config = dataclasses.replace(run_spec.config, **changed)
-        return saved
+        config = dataclasses.replace(run_spec.config, **changed)
+        return dataclasses.replace(saved, run_spec=dataclasses.replace(run_spec, config=config))
+
+    def confirm(self, tape: Tape, restored: Sequence[Version]) -> None:
+        """Commit a rollback that depends on other shards. Raise ``ConfigError`` if they ``restored`` other versions."""
+        if not self._needs_shards:
+            return
+        assert self.saved is not None
+        if [one.outer_step for one in restored] != [one.outer_step for one in self.saved.versions]:
+            raise ConfigError(
+                f"A syncer shard no longer has its part of step {self.saved.facts.outer_step:,}, so the run was not "
+                "rolled back. Choose another step, or resume without --rollback-to."
+            )
+        self._commit(tape)
+
+    def _commit(self, tape: Tape) -> None:
+        """Store the base checkpoint if there is one, and make the checkpoint to resume the last of its directory."""
+        saved = self._base.commit() if self._base else self.saved
+        assert saved is not None
+        # Undone or damaged checkpoints of later steps would be kept in place of the next good ones.
+        step, path = saved.checkpoint.outer_step, saved.checkpoint.path
+        archive_newer_checkpoints(self._directory, step, path, with_journal=self._rollback is not None)
+        if self._rollback is not None:
+            self._record_rollback(self._rollback, tape)
 
     def _record_rollback(self, rollback: Rollback, tape: Tape) -> None:
         """Note that the command was carried out. Repeating it before this point is harmless, as nothing has trained."""

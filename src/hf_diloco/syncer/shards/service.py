@@ -238,11 +238,12 @@ class ShardService:
             step = max(info.version.outer_step for info in assign.committed.values())
             fallback = "The coordinator has no copy of these fragments, so without the directory, start a new run."
             if assign.fallback_step is not None:
-                fallback = f"If it is lost, resume the run with --rollback-to {assign.fallback_step}."
+                fallback = f"If the directory is lost, resume the run with --rollback-to {assign.fallback_step}."
             raise ConfigError(
                 f"{directory} has no usable checkpoint of the {len(assign.committed)} fragments of syncer shard "
                 f"{self._index}, which are at step {step:,}. Start the shard with the --shard-dir that it used before, "
-                f"or restore that directory from a backup. {fallback}"
+                f"or restore that directory from a backup. If you passed --rollback-to, choose another step or omit "
+                f"it. {fallback}"
             )
         check_capacity(run_spec.layout, run_spec.config, self._index, None if checkpoint else directory)
         if checkpoint is not None:
