@@ -124,7 +124,7 @@ class Oracle:
             case ms.Applied(fragment_index=index, version=version) if seen.in_flight[index] == version:
                 seen.in_flight[index], seen.versions[index] = None, version
             case ms.NeedFull(fragment_index=index):
-                seen.versions[index] = seen.in_flight[index] = None
+                seen.versions[index], seen.in_flight[index] = message.held, None
             case ms.Update():
                 return self._observe_answer(who, seen, message)
         return False

@@ -3,10 +3,13 @@
 import pytest
 from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress
 
+from hf_diloco import SyncerConfig
 from hf_diloco.core import messages as ms
+from hf_diloco.core.local_fragment import LocalFragment
 from hf_diloco.core.messages import RoundId, Send, Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.core.pace import MOST_OPEN_ROUNDS, grace_seconds
+from hf_diloco.core.rounds import Recovered, Rounds
 
 pytestmark = pytest.mark.fast
 
@@ -218,6 +221,20 @@ def test_no_update_is_requested_during_full_download():
     syncer.send(1, ms.NeedFull(fragment_index=1)).step(0, 4)
     assert set(syncer.rounds.open_rounds[0].asked_at) == {0}
     assert (0, (1,)) in asked(syncer.acknowledge(1, 1))
+
+
+def test_version_applied_just_after_reconnecting_needs_no_full_download():
+    old, new = ms.Version(1, 4), ms.Version(1, 8)
+    recovered = Recovered(held=[new], merged=[{}], known_learners=[0], gone_learners=[], started=True)
+    rounds = Rounds(SyncerConfig(num_fragments=1, total_steps=99), incarnation=2, recovered=recovered)
+
+    def publication_after(message):
+        return next(one.message for one in rounds.handle(0, message, 0.0) if isinstance(one.message, ms.Publication))
+
+    hello = ms.Hello(incarnation="a", host="", shapes=(("w", (4,)),), constants_digest="", total_steps=99,
+                     num_shards=None, library_version="", global_step=8, held=(old,))  # fmt: skip
+    request = LocalFragment(0, version=new).publish(publication_after(hello), 0)
+    assert publication_after(request).base == new
 
 
 def test_no_update_is_requested_before_first_step():

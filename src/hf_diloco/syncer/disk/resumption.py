@@ -151,7 +151,7 @@ class Resumption:
         self.history = self.saved.history_in(self._directory)
 
     def begin(self, tape: Tape) -> SavedRun:
-        """Return the checkpoint to resume, with the new settings. Call :meth:`confirm` once the shards have loaded it."""
+        """Return the checkpoint to resume, with the new settings. Call :meth:`confirm` once the shards have it."""
         saved = self.saved
         assert saved is not None
         if not self._needs_shards:
