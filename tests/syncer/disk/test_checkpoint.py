@@ -13,6 +13,7 @@ from hf_diloco.syncer.disk.checkpoint import (
     prune_checkpoints,
     save_checkpoint,
 )
+from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 
@@ -147,6 +148,24 @@ def test_partial_checkpoints_are_cleaned_up_after_crash(tmp_path):
     save(tmp_path, 3)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000001", "step-00000003"]
     assert_whole(load_checkpoint(tmp_path / "step-00000001"), 1)
+
+
+def test_only_checkpoint_survives_a_crash_while_its_step_is_saved_again(tmp_path):
+    directory = RunDirectory(tmp_path)
+    save(directory.checkpoints, 1)
+    (directory.checkpoints / "step-00000001").rename(directory.checkpoints / ".step-00000001.old.99")
+    with directory:
+        assert_whole(latest_checkpoint(directory.checkpoints), 1)
+
+
+def test_partly_deleted_checkpoint_does_not_come_back(tmp_path, monkeypatch):
+    save(tmp_path, 1)
+    save(tmp_path, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", lambda path: (path / "checkpoint.json").unlink())  # killed after one file
+        prune_checkpoints(tmp_path, 1)
+    save(tmp_path, 3)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000002", "step-00000003"]
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".", "..", ".hidden", "a\\b", "/etc/passwd", "x" * 300])

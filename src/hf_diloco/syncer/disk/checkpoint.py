@@ -30,7 +30,7 @@ from torch import Tensor
 
 from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
-from hf_diloco.syncer.disk.files import flush, link_or_copy
+from hf_diloco.syncer.disk.files import flush, link_or_copy, undo_interrupted_replacements
 
 logger = logging.getLogger(__name__)
 
@@ -231,7 +231,7 @@ def prune_checkpoints(directory: Path, keep: int) -> None:
     """Delete all but the newest ``keep`` checkpoints, and log a warning if one cannot be deleted."""
     for path in checkpoint_paths(directory)[:-keep]:
         # a crash must not leave a partial checkpoint visible
-        hidden = path.with_name(f".{path.name}.old.{os.getpid()}")
+        hidden = path.with_name(f".{path.name}.deleted.{os.getpid()}")
         try:
             path.rename(hidden)
             shutil.rmtree(hidden)
@@ -269,12 +269,9 @@ def replace_directory(temporary: Path, target: Path) -> None:
 
 def _remove_leftovers(directory: Path) -> None:
     """Clean up after a process that was killed during :func:`save_checkpoint`."""
+    undo_interrupted_replacements(directory)
     for leftover in directory.glob(".step-*"):
-        target = directory / leftover.name[1:].partition(".")[0]
-        if ".old." in leftover.name and not target.exists():
-            leftover.rename(target)
-        else:
-            shutil.rmtree(leftover)
+        shutil.rmtree(leftover)
 
 
 def _save_tensors(path: Path, values: Mapping[str, Tensor]) -> None:

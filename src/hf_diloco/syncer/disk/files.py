@@ -46,6 +46,14 @@ def building(target: Path) -> Iterator[Path]:
         shutil.rmtree(temporary, ignore_errors=True)
 
 
+def undo_interrupted_replacements(directory: Path) -> None:
+    """Put back each checkpoint that was moved aside for a new one of its step, if a crash left neither in place."""
+    for old in directory.glob(".step-*.old.*"):
+        target = directory / old.name.split(".")[1]
+        if not target.exists():
+            old.rename(target)
+
+
 def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
     """Write a file atomically: a crash or power failure leaves either the old or the new content."""
     temporary = path.with_name(f".{path.name}-{os.getpid()}")

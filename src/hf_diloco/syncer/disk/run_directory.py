@@ -34,7 +34,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.syncer.disk import events, run_format, status_file
-from hf_diloco.syncer.disk.files import write_whole
+from hf_diloco.syncer.disk.files import undo_interrupted_replacements, write_whole
 from hf_diloco.syncer.disk.tape import read_events
 from hf_diloco.syncer.disk.tape_parts import tape_exists
 
@@ -146,6 +146,7 @@ class RunDirectory:
                 )
             os.ftruncate(descriptor, 0)
             os.pwrite(descriptor, f"the syncer with pid {os.getpid()} on {socket.gethostname()}\n".encode(), 0)
+            undo_interrupted_replacements(self.checkpoints)
         except BaseException:
             os.close(descriptor)
             raise
