@@ -176,6 +176,7 @@ def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
     hello = Hello(incarnation="a", host="", shapes=(("w", (4,)),), constants_digest="", total_steps=150,
                   num_shards=None, library_version="", global_step=0, held=())  # fmt: skip
     ledger = Ledger(1)
+    ledger.begin(50)
     ledger.add_merge(
         [
             Participant(
@@ -184,7 +185,7 @@ def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
                 steps=steps,
                 tokens=10 * steps,
                 tokens_trained=trained,
-                anchor=Version(1, 50),
+                anchor=Version(1, 90),
             )
         ]
     )

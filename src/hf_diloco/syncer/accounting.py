@@ -191,6 +191,10 @@ class Ledger:
         self._restorable: dict[int, Account] = {}  # included in the account RETIRED, oldest first
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
 
+    def begin(self, first_step: int) -> None:
+        """Record the step at which a new run begins. Call this before its first checkpoint."""
+        self.workload = Workload(first_step)
+
     def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
         """Restore the counts from a checkpoint, then add the later ``merges`` that were recovered after a restart."""
         self.accounts = {values["learner_id"]: Account(**values) for values in copy.deepcopy(facts.accounts)}
@@ -300,8 +304,6 @@ class Ledger:
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
         for participant in participants:
             self.account(participant.learner_id).merge(participant, self._num_fragments)
-        if not self.num_merges:
-            self.workload = Workload(first_step=min((one.anchor.outer_step for one in participants), default=0))
         if self.workload is not None:
             self.workload = self.workload._replace(
                 num_steps=self.workload.num_steps + sum(one.steps for one in participants),

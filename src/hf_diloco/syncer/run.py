@@ -281,6 +281,7 @@ class RunCoordinator:
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._constants.answer_all(supplier=learner_id)
             self._handle(learner_id, message)
+            self.ledger.begin(self.outer_step)
             self.checkpointer.begin()  # training starts only when the run can be resumed
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:

@@ -102,7 +102,7 @@ class Facts:
     is_running: bool = True  # a syncer was running at ``tape_bytes``
     gone_learners: list[int] | None = None  # left permanently; None before format 4
     ancestry: Ancestry = field(default_factory=Ancestry)  # empty before format 4
-    workload: Workload | None = None  # None before the first merge, and in a run that began before format 4
+    workload: Workload | None = None  # None in a run that began before format 4
     global_step: int = 0  # the clock, which is ahead of ``outer_step`` if the last rounds had nothing to merge
 
 
