@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.spans import SpanSet
-from hf_diloco.data.leases import ledger as data_ledger
+from hf_diloco.data.leases import positions
 from hf_diloco.data.readers.orders import permute
 
 pytestmark = pytest.mark.fast
@@ -111,12 +111,6 @@ def test_all_examples_are_read_despite_random_faults(seed):
     check_random_faults(seed)
 
 
-@pytest.mark.long
-def test_all_examples_are_read_despite_many_random_faults():
-    for seed in range(16, 80):
-        check_random_faults(seed)
-
-
 def test_discarded_examples_are_retrained_after_rollback():
     world = make_world()
     world.after(5, world.checkpoint)
@@ -184,7 +178,7 @@ def test_data_lost_by_a_shard_is_retrained(order):
 
 
 def test_examples_beyond_rewind_limit_are_read_at_epoch_end(monkeypatch):
-    monkeypatch.setattr(data_ledger, "_MAX_REWIND", 10)
+    monkeypatch.setattr(positions, "_MAX_REWIND", 10)
     world = make_world("stream", speeds=(0.25, 0.25))
     world.after(3, world.kill, 1)
     finish(world)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 import logging
 import math
 from collections.abc import Iterable, Sequence
@@ -13,22 +12,22 @@ from pathlib import Path
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.core.rounds import Rounds
-from hf_diloco.data.leases.bookmark import Bookmark, read_bookmark
+from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.ledger import DataLedger
+from hf_diloco.data.leases.matching import changes, matched
 from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.syncer.bad_data import BadData
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import Tape
 
 logger = logging.getLogger(__name__)
 
 _ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
-_MIN_SHARDS_PER_READER = 2
-_QUARANTINE_FILE = "quarantine.jsonl"
 
 
 class Distribution:
@@ -41,9 +40,8 @@ class Distribution:
         self._run_spec = run_spec
         self._links = links
         self._tape = tape
-        self._directory = directory
         self._ledger = DataLedger(run_spec.config)
-        self._stop_reason: str | None = None  # set if bad data exceeds max_quarantined
+        self._bad_data = BadData(run_spec, links, tape, directory)
         self._estimated_at = -math.inf
         self._unsharded: dict[str, int] = {}  # the first learner of each dataset that is not from shard_dataset
 
@@ -59,6 +57,7 @@ class Distribution:
         for event in since:
             match event:
                 case events.Start():
+                    ledger.on_restart()
                     is_void = False
                 case events.Round() if (event.fragment_index, event.version) in kept:
                     self.record_merge(event)
@@ -68,17 +67,20 @@ class Distribution:
                     for dataset in ledger.state.datasets.values():
                         dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
                 case events.DataJoin():
+                    if event.bookmark and event.spec.dataset not in ledger.state.datasets:
+                        self._start_from(event.bookmark, event.spec)
                     ledger.join(event.learner_id, event.incarnation, event.spec)
                 case events.Data() if not is_void and event.learner_id in ledger.state.readers:
                     ledger.record(event.learner_id, event.report)
                 case events.Quarantined() if event.item.dataset in ledger.state.datasets:
                     ledger.skip(event.item)
-        self._write_quarantine()
+        ledger.on_restart()
+        self._bad_data.on_restored(ledger)
 
     def skip(self, later: DataState) -> None:
         """Skip the examples that a rollback undid. Call this after :meth:`restore`, with the state before it."""
         self._ledger.skip_until(copy.deepcopy(later))
-        self._write_quarantine()
+        self._bad_data.on_restored(self._ledger)
 
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Return an error message if a learner's data does not match the run, otherwise ``None``."""
@@ -91,8 +93,8 @@ class Distribution:
                 "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
                 "setting."
             )
-        if spec is None or self._stop_reason:
-            return self._stop_reason
+        if spec is None or self._bad_data.stop_reason:
+            return self._bad_data.stop_reason
         spec = self._as_stored(spec)
         if known := state.datasets.get(spec.dataset):
             if spec.order != known.spec.order:
@@ -124,25 +126,29 @@ class Distribution:
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
-        bookmark = None
+        bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
-            if spec.shards is not None and spec.start and (bookmark := self._bookmark(learner_id, hello, spec)):
-                spec = spec._replace(start=bookmark.start)
+            bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
+        if bookmark:
+            self._start_from(bookmark, spec)
+            spec = self._as_stored(spec)
         if spec.shards is not None:
-            spec = self._with_shard_changes(learner_id, spec)
+            spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
-        if bookmark is not None:  # the run's first checkpoint stores the result
-            bookmark.apply(self._ledger.state.datasets[spec.dataset])
         if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
             plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
-        self._tape.record(events.DataJoin(learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan))
+        self._tape.record(
+            events.DataJoin(
+                learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark
+            )
+        )
         others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
         if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
             self._tape.warn(warning, sorted([*others, learner_id]))
         case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
         logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
-        self._skip_confirmed()
+        self._bad_data.skip_confirmed(self._ledger)
         return plan
 
     def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
@@ -156,7 +162,7 @@ class Distribution:
         data = self._ledger.state.datasets[reader.dataset]
         was_consistent = data.is_consistent
         self._ledger.record(learner_id, message)
-        self._skip_confirmed()
+        self._bad_data.on_report(self._ledger, learner_id, message)
         if was_consistent and not data.is_consistent:
             self._tape.warn(
                 f"Learner {learner_id} read other examples than an earlier reader at the same positions, so some may "
@@ -165,13 +171,8 @@ class Distribution:
             )
         lease = None
         if isinstance(message, ms.DataRequest):
-            for fault in message.faults:
-                if fault.is_shard and fault.spans and not data.quarantine.has_skipped(fault):
-                    self._tape.warn(
-                        f"Learner {learner_id} cannot read {', '.join(fault.names)}: {fault.error}", [learner_id]
-                    )
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
-            self._skip_confirmed()
+            self._bad_data.skip_confirmed(self._ledger)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
             is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
             if is_due and message.steps and self._run_spec.num_epochs is not None:
@@ -231,41 +232,6 @@ class Distribution:
                 learner_ids,
             )
 
-    def _skip_confirmed(self) -> None:
-        """Skip the data that the ledger has found to be bad, or stop the learners if that is too much."""
-        while self._ledger.confirmed:
-            item = self._ledger.confirmed.pop(0)
-            if self._ledger.state.datasets[item.dataset].quarantine.has_skipped(item.fault):
-                continue
-            limit = self._run_spec.config.max_quarantined
-            if sum(len(data.quarantine.skipped) for data in self._ledger.state.datasets.values()) < limit:
-                self._ledger.skip(item)
-                self._tape.record(events.Quarantined(item=item), durable=True)
-                self._tape.warn(f"Skipping {item} (listed in {_QUARANTINE_FILE})", item.learner_ids)
-                self._write_quarantine()
-            elif self._stop_reason is None:
-                self._stop_reason = (
-                    f"The run is stopped, because it may skip no more bad data (max_quarantined={limit}). Fix the data "
-                    f"or raise --max-quarantined, and restart the syncer. The bad data is {item}"
-                )
-                self._tape.warn(self._stop_reason, item.learner_ids)
-                self._links.send(sorted(self._ledger.state.readers), ms.Refused(reason=self._stop_reason))
-
-    def _write_quarantine(self) -> None:
-        """List the skipped data in the run directory. A failure is only logged, since the ledger keeps the list."""
-        if self._directory is None:
-            return
-        path = self._directory / _QUARANTINE_FILE
-        items = [item for data in self._ledger.state.datasets.values() for item in data.quarantine.skipped]
-        try:
-            if items:
-                path.with_suffix(".tmp").write_text("".join(json.dumps(item.to_line()) + "\n" for item in items))
-                path.with_suffix(".tmp").replace(path)
-            else:
-                path.unlink(missing_ok=True)
-        except OSError as error:
-            logger.warning("[syncer] %s cannot be written: %s", path, error)
-
     def _as_stored(self, spec: DataSpec) -> DataSpec:
         """Name a learner's dataset as the ledger does, and keep its shards only if it is leased by shard."""
         datasets = self._ledger.state.datasets
@@ -274,43 +240,51 @@ class Distribution:
                 return spec._replace(dataset=name, shards=None)
         if spec.shards is None:
             return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
-        shards = spec.shards._replace(digest=digest_of(spec.shards.keys))
         for name, data in datasets.items():
-            if data.catalog is not None and data.catalog.matches(shards):
-                return spec._replace(dataset=name, shards=shards)
-        num_readers = self._run_spec.config.expected_learners * shards.num_readers
-        if sum(map(len, shards.keys)) // KEY_LENGTH < _MIN_SHARDS_PER_READER * num_readers:
-            return self._as_stored(spec._replace(shards=None))
+            if data.catalog is not None and (files := matched(data.catalog, spec.shards)):
+                return spec._replace(dataset=name, shards=files)
         name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
-        return spec._replace(dataset=name, shards=shards)
+        return spec._replace(
+            dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=())
+        )
 
-    def _bookmark(self, learner_id: int, hello: ms.Hello, spec: DataSpec) -> Bookmark | None:
-        """Return the position in a stream of shards from a learner's checkpoint, or warn that it has none."""
-        bookmark = read_bookmark(hello.bookmark, spec)
-        if bookmark is None:
-            self._tape.warn(
-                f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
-                "stream is read from its start, in a new order.",
-                [learner_id],
-            )
-        return bookmark
+    def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
+        """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""
+        if spec.shards is None or not spec.start:
+            return ""
+        data = read_bookmark(bookmark, spec)
+        if data is not None and data.catalog is not None and matched(data.catalog, spec.shards):
+            return bookmark
+        self._tape.warn(
+            f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
+            "stream is read from its start, in a new order.",
+            [learner_id],
+        )
+        return ""
 
-    def _with_shard_changes(self, learner_id: int, spec: DataSpec) -> DataSpec:
-        """Complete a learner's list of shards for the ledger and the tape, and say how it changes the stream."""
+    def _start_from(self, bookmark: str, spec: DataSpec) -> None:
+        data = read_bookmark(bookmark, spec)
+        assert data is not None
+        self._ledger.adopt(data)
+
+    def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
+        """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
         assert spec.shards is not None
-        shards, data = spec.shards, self._ledger.state.datasets.get(spec.dataset)
+        files, data = spec.shards._replace(former_keys=()), self._ledger.state.datasets.get(spec.dataset)
         if data is None or data.catalog is None:
-            return spec._replace(shards=shards._replace(epochs=(0,) * len(shards.keys)))
-        if data.catalog.knows(shards.digest):
-            return spec._replace(shards=shards._replace(keys=("",) * len(shards.keys)))
-        num_added, num_removed = data.catalog.changes(shards)
+            return spec._replace(shards=files._replace(epochs=(0,) * len(files.keys)))
+        if data.catalog.knows(files.digest):
+            return spec._replace(shards=files if keeps_keys else files._replace(keys=("",) * len(files.keys)))
+        num_added, num_removed, num_moved = changes(data.catalog, files)
         if num_added or num_removed:
+            moved = f" {num_moved:,} files moved to another source, where they are read again." if num_moved else ""
             self._tape.warn(
                 f"Learner {learner_id} has {num_added:,} new files in its training stream, and {num_removed:,} were "
-                "removed. The other files keep their positions.",
+                f"removed. The other files keep their positions.{moved}",
                 [learner_id],
             )
-        return spec._replace(shards=shards._replace(epochs=self._ledger.shard_epochs(spec.dataset)))
+        epochs = dict(enumerate(self._ledger.shard_epochs(spec.dataset)))
+        return spec._replace(shards=files._replace(epochs=tuple(epochs.get(one, 0) for one in files.component_numbers)))
 
     def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
         """Return a warning if ``max_steps`` seems to be derived from an epoch count that assumes a single learner.

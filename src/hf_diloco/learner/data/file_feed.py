@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import zip_longest
 from typing import NamedTuple
 
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.data_records import SHARD_SIZE, DataFault, ShardLease
+from hf_diloco.core.data_records import SHARD_SIZE, DataFault, FileEnd, Need, RowCount, ShardLease, rest_of_file
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.files.reader import ShardBatch, ShardReader
+from hf_diloco.data.readers.files.whole_files import addressed
 from hf_diloco.data.sources.source import Source
-from hf_diloco.learner.data.feed import DataFeed, RankError, describe
+from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blameless
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 
@@ -26,10 +26,12 @@ class _RankState(NamedTuple):
 
     spans: Spans | None  # of its batch; None if it needs more shards first
     epoch: int
-    wanted: tuple[int, ...]  # shards of each component
+    needs: tuple[Need, ...]
+    ends: tuple[FileEnd, ...]
     empty: Spans  # positions beyond the end of a shard
     faults: tuple[DataFault, ...]
     checks: tuple[tuple[int, int], ...]
+    rows: tuple[RowCount, ...]
 
 
 class ShardFeed(DataFeed):
@@ -40,6 +42,7 @@ class ShardFeed(DataFeed):
     ) -> None:
         super().__init__(source, learner, group, parameters)
         self._reader = ShardReader(source, self._plan)
+        self._is_due = False  # a step has ended since the readers were last given their new windows
         self._epoch = 0  # of the last batch that the loop received
         self._leases: dict[int, ShardLease] = {}  # by base position, those of all ranks, to name their examples
 
@@ -72,6 +75,10 @@ class ShardFeed(DataFeed):
         self._announce(tuple(self._read))
         return batch
 
+    def commit(self, *, is_step: bool) -> None:
+        super().commit(is_step=is_step)
+        self._is_due = self._plan.has_windows
+
     def close(self) -> None:
         super().close()
         self._reader.close()
@@ -84,20 +91,23 @@ class ShardFeed(DataFeed):
             try:
                 own = own or (self._reader.next_batch() if self._leases else None)
             except Exception as raised:
-                if not self._reader.loading:
+                if not self._reader.loading or is_blameless(raised):
                     self.fail(raised)
                     raise
                 error = raised
             states = self._gather(self._state(own, error))
             for state in states:
+                if state.ends and isinstance(self._learner, Leader):
+                    self._learner.data.end_files(state.ends)
                 self._dropped.extend(state.empty)
                 self._checks += state.checks
+                self._rows += state.rows
                 for fault in state.faults:
                     if fault.kind != "load":
                         self._report(fault)
                     elif not self._sets_aside(fault, may_continue=self._is_watched(fault.spans)):
                         raise error or RankError(fault)
-            has_dealt = any(any(state.wanted) for state in states) and self._deal([one.wanted for one in states])
+            has_dealt = self._deal([state.needs for state in states])
             if own is not None and all(state.spans is not None for state in states):
                 spans = SpanSet.of(span for state in states for span in state.spans or ())
                 return Batch(own.inputs, max(self._epoch, min(state.epoch for state in states)), tuple(spans), 0)
@@ -112,41 +122,37 @@ class ShardFeed(DataFeed):
     def _state(self, batch: ShardBatch | None, error: Exception | None) -> _RankState:
         """Describe this rank's batch or the error in collating it, and take the findings of its reader."""
         reader = self._reader
-        faults = [
-            DataFault("row", ((lease.base + offset, lease.base + offset + 1),), (file,), text, is_fatal=False)
-            for lease, offset, file, text in reader.skipped
-        ]
+        faults = []
         for lease, offset, file, text in reader.failed:
-            rest = SpanSet.of(lease.spans).common([(lease.base + offset, lease.base + SHARD_SIZE)])
-            faults.append(DataFault("shard", tuple(rest), (file,), text, is_fatal=False))
+            faults.append(DataFault("shard", (rest_of_file(lease.base + offset),), (file,), text, is_fatal=False))
         if error is not None:
             faults.append(self._fault("load", tuple(SpanSet.of(reader.loading)), describe(error)))
             reader.loading = ()
         state = _RankState(
             spans=batch and tuple((lease.base + start, lease.base + stop) for lease, start, stop in batch.reads),
             epoch=batch.epoch if batch else 0,
-            wanted=reader.wanted,
-            empty=tuple((lease.base + length, lease.base + SHARD_SIZE) for lease, length in reader.ended),
+            needs=reader.needs,
+            ends=tuple(reader.ends),
+            empty=tuple(rest_of_file(lease.base + length) for lease, length in reader.ended),
             faults=tuple(faults),
             checks=tuple(reader.checks),
+            rows=tuple(reader.rows),
         )
-        for findings in (reader.ended, reader.failed, reader.skipped, reader.checks):
+        for findings in (reader.ends, reader.ended, reader.failed, reader.rows, reader.checks):
             findings.clear()
         return state
 
-    def _deal(self, wanted: Sequence[tuple[int, ...]]) -> bool:
-        """Give leases to the ranks in turn, up to the number that each one wants. Return whether there were any."""
-        totals = tuple(map(sum, zip(*wanted, strict=True)))
-        allotment = self._share(lambda data: data.allot_shards(totals))
-        for number in range(len(totals)):
-            # Ranks that hold parts of one model have the same data rank, and receive the same leases.
-            turns = zip_longest(*([rank] * counts[number] for rank, counts in enumerate(wanted)))
-            ranks = (rank for turn in turns for rank in turn if rank is not None)
-            for rank, lease in zip(ranks, (one for one in allotment.shards if one.component == number), strict=False):
-                self._leases.pop(lease.base, None)
-                self._leases[lease.base] = lease
-                if rank == self.source.rank:
-                    self._reader.add(lease)
+    def _deal(self, needs: Sequence[tuple[Need, ...]]) -> bool:
+        """Pass new leases to the readers, once per step or if one has run out. Return whether there were any."""
+        if not (self._is_due or any(needs)):
+            return False
+        self._is_due = False
+        allotment = self._share(lambda data: data.allot_files([need for own in needs for need in own]))
+        self._reader.revoke(allotment.revoked)
+        for lease in allotment.shards if self._plan.has_windows else addressed(allotment.shards, needs):
+            self._leases.pop(lease.base, None)
+            self._leases[lease.base] = lease
+            self._reader.add(lease)
         while len(self._leases) > _MAX_NAMED_LEASES:
             del self._leases[next(iter(self._leases))]
         return bool(allotment.shards)
@@ -157,11 +163,10 @@ class ShardFeed(DataFeed):
         return [by_rank[rank] for rank in sorted(by_rank)]
 
     def _names(self, spans: Spans) -> tuple[str, ...]:
-        assert self.source.split is not None
         names = []
         for position in positions_of(spans):
             offset = position % SHARD_SIZE
             lease = self._leases.get(position - offset)
-            file = self.source.split.components[lease.component].shards[lease.key].label if lease else "?"
+            file = self._reader.split.components[lease.component].shards[lease.key].label if lease else "?"
             names.append(f"{file}:{offset}")
         return tuple(names)

@@ -17,10 +17,13 @@ from typing import Any, NamedTuple
 import datasets
 import numpy as np
 import xxhash
+from datasets.features.features import require_decoding
 
 from hf_diloco.core.data_records import MAX_COMPONENTS
-from hf_diloco.data.readers.files.names import keys_of, name_of
-from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedMap, Tally
+from hf_diloco.data.readers.files.names import KEY_VERSION, former_keys_of, keys_of, name_of
+from hf_diloco.data.readers.files.parquet import read_on_demand
+from hf_diloco.data.readers.files.storage import is_reachable
+from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedDecoding, GuardedMap, Tally, decode_each
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
 
@@ -48,6 +51,12 @@ class Shard(NamedTuple):
     number: int  # in that list
     stages: tuple[Any, ...] = ()
     label: str = ""
+    former_key: str = ""  # in runs of version 0
+    version: int = KEY_VERSION  # see ShardList.version
+
+    def is_reachable(self) -> bool:
+        """Return False if the store refuses this file, in which case an error says nothing about its content."""
+        return is_reachable(_own_reader(self))
 
 
 class WeightedShards(NamedTuple):
@@ -63,6 +72,8 @@ class SplitStream:
     Attributes:
         components: The sources of a mixture, in the order of the script.
         ends_with_first: Whether an epoch of a mixture ends when its first component does, rather than its last.
+        is_legacy: Set this to replay a tape of release 0.4.0. There, a row that could not be decoded ended its file,
+            and the turns of a mixture could depend on the size of Parquet row groups.
 
     Raises:
         NotSplittableError: Reading the shards separately would change which examples the stream yields.
@@ -74,11 +85,23 @@ class SplitStream:
         if dataset._distributed or dataset._starting_state_dict:
             raise NotSplittableError("it uses split_dataset_by_node or load_state_dict")
         self.ends_with_first = True
+        self.is_legacy = False
         self.components = [_component(weight, shards) for weight, shards in self._split(dataset._ex_iterable)]
         if len(self.components) > MAX_COMPONENTS:
             raise NotSplittableError(f"it mixes more than {MAX_COMPONENTS} datasets")
         self._template = dataset.skip(0)  # a copy with the same features, format and credentials
         vars(self._template).update(_ex_iterable=_pipeline(self._any_shard(), 0, Tally()), _shuffling=None)
+
+    def as_version(self, version: int) -> SplitStream:
+        """Return this stream with the keys and the shuffling that a run of the given version uses."""
+        if version == KEY_VERSION:
+            return self
+        stream = copy(self)
+        stream.components = [
+            WeightedShards(weight, {shard.former_key: shard._replace(version=version) for shard in shards.values()})
+            for weight, shards in self.components
+        ]
+        return stream
 
     @property
     def has_batched_map(self) -> bool:
@@ -88,19 +111,24 @@ class SplitStream:
     def examples(self, shard: Shard, seed: int, tally: Tally) -> Iterator[Any]:
         """Yield the preprocessed examples of one shard."""
         dataset = self._template.skip(0)
-        dataset._ex_iterable = _pipeline(shard, seed, tally)
-        # Unlike __iter__, iter() does not divide the shard among DataLoader workers.
-        for batch in dataset.iter(batch_size=1):
+
+        def batches(pipeline: Any) -> Any:
+            dataset._ex_iterable = pipeline
+            return dataset.iter(batch_size=1)  # unlike __iter__, this does not divide it among DataLoader workers
+
+        pipeline = _pipeline(shard, seed, tally, is_legacy=self.is_legacy)
+        is_guarded = _decodes(dataset) and not self.is_legacy
+        for batch in decode_each(pipeline, batches, tally) if is_guarded else batches(pipeline):
             yield {name: column[0] for name, column in batch.items()} if isinstance(batch, dict) else batch
 
     def samples(self) -> tuple[tuple[str, str], ...]:
-        """Return ``(key, digest)`` for the first raw rows of a few shards, to tell apart files with the same name.
+        """Return a digest of the first raw rows of a few shards, to tell apart files with the same name.
 
         Raises:
             NotSplittableError: The shards are very short, or yield different rows each time.
         """
         samples, has_long_shard = [], False
-        for component in self.components:
+        for source, component in enumerate(self.components):
             for key in sorted(component.shards)[:_NUM_SAMPLES]:
                 shard = component.shards[key]
                 count = _MIN_PACKED_ROWS if _is_batched(shard) else _MIN_ROWS
@@ -110,7 +138,7 @@ class SplitStream:
                 if _first_rows(shard, _MIN_ROWS) not in (None, rows[:_MIN_ROWS]):
                     raise NotSplittableError("its shards do not yield the same rows each time they are read")
                 has_long_shard |= len(rows) == count or sum(map(len, rows)) >= _MIN_PACKED_BYTES
-                samples.append((key, xxhash.xxh64_hexdigest(b"".join(rows[:_MIN_ROWS]))))
+                samples.append((f"{source}:{key}", xxhash.xxh64_hexdigest(b"".join(rows[:_MIN_ROWS]))))
         if not has_long_shard:
             raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
@@ -184,8 +212,9 @@ def _after_skip(shards: list[Shard], skip: Any) -> list[Shard]:
 
 def _component(weight: float, shards: Sequence[Shard]) -> WeightedShards:
     names = [name_of([values[0] for values in _own_lists(shard).values() if values]) for shard in shards]
-    labeled = (shard._replace(label=name.label) for shard, name in zip(shards, names, strict=True))
-    by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[0]))
+    named = zip(shards, names, former_keys_of(names), strict=True)
+    labeled = (shard._replace(label=name.label, former_key=key) for shard, name, key in named)
+    by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[1].former_key))
     return WeightedShards(weight, dict(by_path))
 
 
@@ -195,10 +224,23 @@ def _own_lists(shard: Shard) -> dict[str, list[Any]]:
     return {name: values[shard.number : shard.number + 1] for name, values in lists.items()}
 
 
-def _pipeline(shard: Shard, seed: int, tally: Tally) -> Any:
+def _own_reader(shard: Shard) -> Any:
+    """Return a copy of the first stage that reads only ``shard``."""
+    reader = copy(shard.reader)
+    reader.kwargs, reader._state_dict = {**reader.kwargs, **_own_lists(shard)}, None
+    return reader
+
+
+def _decodes(stage: Any) -> bool:
+    """Return whether a stage or a dataset has a column that is decoded on access, such as an image."""
+    return bool(stage.features and require_decoding(stage.features))
+
+
+def _pipeline(shard: Shard, seed: int, tally: Tally, *, is_legacy: bool = False) -> Any:
     """Build a copy of the script's pipeline that reads only ``shard``."""
-    pipeline = copy(shard.reader)
-    pipeline.kwargs, pipeline._state_dict = {**pipeline.kwargs, **_own_lists(shard)}, None
+    pipeline = _own_reader(shard)
+    if not is_legacy:
+        read_on_demand(pipeline)
     for depth, original in enumerate(shard.stages):
         kind = type(original).__name__
         if kind in _MIXTURES:
@@ -208,9 +250,14 @@ def _pipeline(shard: Shard, seed: int, tally: Tally) -> Any:
         stage.ex_iterable, stage._state_dict = pipeline, None
         if kind == _SHUFFLE:
             stage.buffer_size = max(stage.buffer_size // MAX_OPEN_SHARDS, 1)
-            stage.generator = np.random.default_rng([seed, depth])
-        is_guarded = kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function)
-        pipeline = GuardedMap(stage, tally) if is_guarded else stage
+            # Mixing a source with others adds stages, which must not change the order within a half-read file.
+            num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
+            stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
+        if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
+            stage = GuardedMap(stage, tally)
+        elif kind == "FormattedExamplesIterable" and _decodes(stage) and not is_legacy:
+            stage = GuardedDecoding(stage, tally)
+        pipeline = stage
     return pipeline
 
 
