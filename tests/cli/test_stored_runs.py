@@ -98,7 +98,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     after = run.load_status()
     assert (after.state, after.outer_step) == ("finished", after.total_steps)
     assert after.merges > before.merges
-    assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners)
+    assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners if row.loss)
     if kind == "stream-interrupted":
         assert after.total_steps == NUM_STREAM_STEPS
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
