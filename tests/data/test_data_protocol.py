@@ -131,7 +131,7 @@ def test_rollback_can_skip_the_examples_that_it_undid():
     world.crash(0, rolls_back=True)
     world.run(until=world.now + 0.01)
     undone -= set(world.in_global_model())
-    world.data.skip(later)
+    world.data._ledger.skip_until(later)
     world.start(0, 0.25)
     world.run()
     (coverage,) = world.data.coverage()

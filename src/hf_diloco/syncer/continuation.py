@@ -12,13 +12,12 @@ import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
 
 from hf_diloco.core.ancestry import Ancestry, Fork
 from hf_diloco.errors import ConfigError
 from hf_diloco.syncer.accounting import Ledger
 from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.data import Distribution
+from hf_diloco.syncer.data import replay_data
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import History, SavedRun, latest_run
@@ -38,8 +37,7 @@ class _Progress:
         self._saved = saved
         self.ledger = Ledger(saved.run_spec.layout.num_fragments)
         self.ledger.restore(saved.facts, history, merges)
-        self.data = Distribution(saved.run_spec, cast(Any, None), cast(Any, None))  # a replay sends and records nothing
-        self.data.restore(saved.facts.data, since, merges)
+        self.data = replay_data(saved.run_spec.config, saved.facts.data, since, merges)
 
     @classmethod
     def of_weights(cls, saved: SavedRun, tape: Path) -> _Progress:
@@ -54,7 +52,7 @@ class _Progress:
 
     def checkpoint(self) -> SavedRun:
         """Return the checkpoint with these accounts and this data."""
-        facts = replace(self._saved.facts, data=self.data.snapshot(), coverage=self.data.coverage())
+        facts = replace(self._saved.facts, data=self.data.state, coverage=self.data.coverage())
         return replace(self._saved, facts=self.ledger.stored_in(facts))
 
 
@@ -106,7 +104,7 @@ def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, 
     kept = _Progress.of_weights(target, directory.tape)
     kept.ledger.keep_losses_of(reached.ledger)
     if skips_data:
-        kept.data.skip(reached.data.snapshot())
+        kept.data.skip_until(reached.data.state)
     fork = Fork(
         "rollback",
         history.ancestry.run_id,

@@ -12,6 +12,7 @@ from pathlib import Path
 from hf_diloco.core import messages as ms
 from hf_diloco.core.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.core.rounds import Rounds
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage
@@ -51,35 +52,7 @@ class Distribution:
 
     def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
         """Restore the data assignments from a checkpoint and replay later events, skipping merges that were lost."""
-        ledger = self._ledger = DataLedger(self._run_spec.config, copy.deepcopy(state))
-        kept = {(merge.fragment_index, merge.version) for merge in merges}
-        is_void = False
-        for event in since:
-            match event:
-                case events.Start():
-                    ledger.on_restart()
-                    is_void = False
-                case events.Round() if (event.fragment_index, event.version) in kept:
-                    self.record_merge(event)
-                case events.Round():  # lost or rolled back, which also voids this syncer's later data events
-                    is_void = True
-                case events.Extended():  # only seen when the whole tape is read again
-                    for dataset in ledger.state.datasets.values():
-                        dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
-                case events.DataJoin():
-                    if event.bookmark and event.spec.dataset not in ledger.state.datasets:
-                        self._start_from(event.bookmark, event.spec)
-                    ledger.join(event.learner_id, event.incarnation, event.spec)
-                case events.Data() if not is_void and event.learner_id in ledger.state.readers:
-                    ledger.record(event.learner_id, event.report)
-                case events.Quarantined() if event.item.dataset in ledger.state.datasets:
-                    ledger.skip(event.item)
-        ledger.on_restart()
-        self._bad_data.on_restored(ledger)
-
-    def skip(self, later: DataState) -> None:
-        """Skip the examples that a rollback undid. Call this after :meth:`restore`, with the state before it."""
-        self._ledger.skip_until(copy.deepcopy(later))
+        self._ledger = replay_data(self._run_spec.config, state, since, merges)
         self._bad_data.on_restored(self._ledger)
 
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
@@ -131,7 +104,7 @@ class Distribution:
             self._warn_of_new_dataset(learner_id, spec, is_shard=hello.num_shards is not None)
             bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
         if bookmark:
-            self._start_from(bookmark, spec)
+            _start_from(self._ledger, bookmark, spec)
             spec = self._as_stored(spec)
         if spec.shards is not None:
             spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
@@ -262,11 +235,6 @@ class Distribution:
         )
         return ""
 
-    def _start_from(self, bookmark: str, spec: DataSpec) -> None:
-        data = read_bookmark(bookmark, spec)
-        assert data is not None
-        self._ledger.adopt(data)
-
     def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
         """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
         assert spec.shards is not None
@@ -309,8 +277,7 @@ class Distribution:
 
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
-        for one in merge.participants:
-            self._ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
+        _record_merge(self._ledger, merge)
 
     def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
         """Estimate ``total_steps`` of an epoch-based run from the learners that are currently training."""
@@ -344,6 +311,48 @@ class Distribution:
                     "they should share one, seed every split and shuffle, as in train_test_split(seed=42).",
                     [first, second],
                 )
+
+
+def replay_data(
+    config: SyncerConfig, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]
+) -> DataLedger:
+    """Return the ledger of ``state`` after the events ``since``, of whose merges only ``merges`` count."""
+    ledger = DataLedger(config, copy.deepcopy(state))
+    kept = {(merge.fragment_index, merge.version) for merge in merges}
+    is_void = False
+    for event in since:
+        match event:
+            case events.Start():
+                ledger.on_restart()
+                is_void = False
+            case events.Round() if (event.fragment_index, event.version) in kept:
+                _record_merge(ledger, event)
+            case events.Round():  # lost or rolled back, which also voids this syncer's later data events
+                is_void = True
+            case events.Extended():  # only seen when the whole tape is read again
+                for dataset in ledger.state.datasets.values():
+                    dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
+            case events.DataJoin():
+                if event.bookmark and event.spec.dataset not in ledger.state.datasets:
+                    _start_from(ledger, event.bookmark, event.spec)
+                ledger.join(event.learner_id, event.incarnation, event.spec)
+            case events.Data() if not is_void and event.learner_id in ledger.state.readers:
+                ledger.record(event.learner_id, event.report)
+            case events.Quarantined() if event.item.dataset in ledger.state.datasets:
+                ledger.skip(event.item)
+    ledger.on_restart()
+    return ledger
+
+
+def _record_merge(ledger: DataLedger, merge: events.Round) -> None:
+    for one in merge.participants:
+        ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
+
+
+def _start_from(ledger: DataLedger, bookmark: str, spec: DataSpec) -> None:
+    data = read_bookmark(bookmark, spec)
+    assert data is not None
+    ledger.adopt(data)
 
 
 def _is_valid(spec: DataSpec) -> bool:
