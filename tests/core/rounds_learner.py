@@ -122,7 +122,7 @@ class Learner:
 
     def _encode(self, cut: PendingUpdate) -> None:
         payload = plus(cut.anchor, cut.live, -1)
-        assert payload.keys() <= {self.incarnation, BROKEN}
+        assert cut.diverged_at is not None or payload.keys() <= {self.incarnation, BROKEN}
         assert self.speed.lag or payload.get(self.incarnation, 0) == -cut.update.steps
         self._perform(self.progress.encoded(cut, payload))
         self.poll()
@@ -141,11 +141,11 @@ class Learner:
                 self.send(action.update, action.payload or {})
             case PendingUpdate():
                 self.in_background(lambda: lambda: self._encode(action))
-            case AppliedVersion(fragment_index=index, version=version):
+            case AppliedVersion(fragment_index=index):
                 self.overwritten[index] += action.overwritten_steps
                 accounted = self.live(index).get(self.incarnation, 0) + self.overwritten[index]
                 assert self.speed.lag or accounted == self.steps or (self.started_over and accounted > self.steps)
-                self.send(ms.Applied(fragment_index=index, version=version, digest=""))
+                self.send(action.acknowledgement(""))
             case _ if action is not None:
                 self.send(action)
 
@@ -246,6 +246,8 @@ class Learner:
         progress.clock.advance_to(operation.outer_step)
         ours = (self.incarnation, BROKEN)
         for settled in operation.settled:  # the model must hold exactly the published steps of other learners
+            if settled.keeps_local:
+                continue
             live = self.live(settled.fragment_index)
             held = self.world.disk.published[settled.fragment_index, settled.version]
             assert all(live.get(who, 0) == held.get(who, 0) for who in live | held if who not in ours)

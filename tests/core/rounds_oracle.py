@@ -29,6 +29,7 @@ class ObservedLearner:
     step_seconds: float = 1.0
     progressed_at: float | None = None
     to_merge: set[int] = field(default_factory=set)
+    is_leaving: bool = False
     leaving_at: float = 0.0
     absent_since: float = 0.0
 
@@ -105,7 +106,7 @@ class Oracle:
             seen.in_flight = [None] * num_fragments
             seen.linked = True
             seen.released = False
-            seen.to_merge = set()
+            seen.to_merge, seen.is_leaving = set(), False
             self._forget_asks(who)
         if seen is None or not 0 <= getattr(message, "fragment_index", 0) < num_fragments:
             return False
@@ -115,6 +116,7 @@ class Oracle:
                 seen.linked, seen.left = False, seen.left or message.for_good
                 self._forget_asks(who)
             case ms.Leaving() if seen.linked:
+                seen.is_leaving = True
                 seen.to_merge, seen.leaving_at = set(range(num_fragments)), self.now
             case ms.Progress() if seen.linked:
                 seen.step_seconds = message.step_seconds or seen.step_seconds
@@ -180,6 +182,9 @@ class Oracle:
         if round.final:
             return present | away <= round.answered
         expected = present & round.asked.keys()
+        leaving = {who for who in expected if self.learners[who].is_leaving}
+        accepted = dict(self.participants.get(round_id, ()))
+        expected = {who for who in leaving if self.learners[who].to_merge or who in accepted} or expected
         if 0 < round.num_participants < self._quorum():
             members = self.rounds.members
             expected = {who for who in present if members[who].may_be_asked(round.fragment_index)} | away

@@ -105,7 +105,11 @@ class Syncer:
             begins = self.disk.published[index, update.anchor].get(who.incarnation, 0)
             ends = value.get(who.incarnation, 0)
             assert begins == ends, f"{who.incarnation}: steps from {begins} on merged after 0..{ends}"
-            value, merged[who.learner_id] = plus(value, payload, -1), update.update_id
+            steps = payload
+            if update.diverged_at is not None:  # the payload also has the steps of others that the learner lacks
+                assert update.anchor == before.version
+                steps = {who.incarnation: payload.get(who.incarnation, 0)}
+            value, merged[who.learner_id] = plus(value, steps, -1), update.update_id
             assert update.update_id not in self.disk.merged_in, "merged twice"
             self.disk.merged_in[update.update_id] = index, action.version
         assert action.version > before.version

@@ -75,5 +75,5 @@ def test_single_shard_merges_replay_on_four_shards(tmp_path, monkeypatch):
             ticket = owner.receive(*received[one.update_id]).ticket
             owner.handle(sm.unpack(sm.pack(sm.AddUpdate(ticket, one.weight, stale_anchor=False))))
         updates = {one.learner_id: one.update_id for one in merge.participants}
-        owner.handle(sm.Merge(merge.round, merge.fragment_index, merge.version, updates))
+        owner.handle(sm.Merge(merge.round, merge.fragment_index, merge.version, updates, merge.shares))
         assert [report.digest for report in owner.poll()] == [merge.digest]

@@ -74,6 +74,7 @@ class Arithmetic:
         num_learners: int,
         published: Tensor,
         wire_format: str,
+        scale: float = 1.0,
     ) -> tuple[Tensor, str]:
         """Take the outer step and update ``published``, the copy of the global parameters that learners have.
 
@@ -82,7 +83,7 @@ class Arithmetic:
         """
         scratch = codec.new_slab(published)
         difference = new_buffer(codec.encoded_size(len(published), wire_format), torch.uint8)
-        moved = outer.moved_slabs({"value": merged}, num_learners)
+        moved = outer.moved_slabs({"value": merged}, num_learners, scale)
         parts = zip(moved, slabs(published), codec.encoded_slabs(difference, wire_format), strict=True)
         for true, known, encoded in parts:
             codec.encode_slab(torch.sub(true, known, out=scratch[: len(known)]), wire_format, encoded)

@@ -12,6 +12,8 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 
 _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this many times H steps after a request
+_DIVERGED_INTERVALS = 2  # without a global update, after which a learner has diverged
+_MIN_INTERVAL_STEPS = 16  # models take some steps to drift apart, however often they are usually merged
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,7 @@ class PendingUpdate:
     is_void: bool = False  # the fragment was reset after this read
     live: Any = None  # the parameters that were read
     update: ms.Update | None = None  # set after the read
+    diverged_at: int | None = None  # of the fragment, when the read was planned
 
 
 @dataclass(eq=False)
@@ -65,6 +68,17 @@ class AppliedVersion:
     overwritten_steps: int = 0  # the number of steps that it replaced
     at_step: int = 0  # inner steps completed when it was applied
     live: Any = None  # the parameters, if they were read back
+    keeps_local: bool = False  # only the anchor changed
+
+    def acknowledgement(self, digest: str) -> ms.Applied:
+        """Return the message for the syncer, given the checksum of the learner's copy."""
+        return ms.Applied(
+            fragment_index=self.fragment_index,
+            version=self.version,
+            digest=digest,
+            at_step=self.at_step,
+            keeps_local=self.keeps_local,
+        )
 
 
 class InModel(NamedTuple):
@@ -72,6 +86,7 @@ class InModel(NamedTuple):
 
     version: ms.Version = ms.Version(0, 0)
     at_step: int = 0  # inner steps completed when it was applied
+    keeps_local: bool = False
 
 
 @dataclass
@@ -90,6 +105,9 @@ class LocalFragment:
     accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
     applied: InModel = field(default_factory=InModel)
+    changed_at: int = 0  # inner step at which the global parameters last changed
+    interval_steps: int = 0  # between that change and the one before
+    diverged_at: int | None = None  # see `Update`
 
     @property
     def has_arrived(self) -> bool:
@@ -101,10 +119,28 @@ class LocalFragment:
         """Whether a checksum sent by the syncer still has to be compared with the local parameters."""
         return self.arrival is not None and self.arrival.publication.is_offer and not self.arrival.is_read
 
+    @property
+    def can_answer(self) -> bool:
+        """Whether a request can be answered at the next step boundary.
+
+        An update that is still being encoded may already answer it. A diverged learner reports how far it is from the
+        current global parameters, so it has to receive them first.
+        """
+        if self.ask is None or self.cut is not None:
+            return False
+        version = self.arrival.publication.version if self.arrival is not None and self.has_arrived else self.version
+        return self.diverged_at is None or version is None or version >= self.ask[0].version
+
     def publish(self, message: ms.Publication, learner_id: int) -> Arrival | AppliedVersion | ms.NeedFull | None:
         self.arrival = None  # replaced by the newer one; both are relative to the anchor
         if self.version is not None and message.version <= self.version:
-            known = AppliedVersion(self.index, self.version, self.digest, at_step=self.applied.at_step)
+            known = AppliedVersion(
+                self.index,
+                self.version,
+                self.digest,
+                at_step=self.applied.at_step,
+                keeps_local=self.applied.keeps_local,
+            )
             # A pending version is acknowledged when it has been applied.
             return known if message.version == self.version == self.applied.version else None
         if message.base is not None and message.base != self.version:
@@ -144,6 +180,36 @@ class LocalFragment:
             return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
+    def check_divergence(self, steps: int, sync_every: int) -> None:
+        """Mark the fragment as diverged if it has been trained for much longer than usual without a global update."""
+        if self.diverged_at is None and self.version is not None and self._is_long(steps - self.changed_at, sync_every):
+            self.diverged_at = self.version.outer_step
+
+    def _is_long(self, num_steps: int, sync_every: int) -> bool:
+        return num_steps > _DIVERGED_INTERVALS * max(sync_every, self.interval_steps, _MIN_INTERVAL_STEPS)
+
+    def keeps_local(self, steps: int, sync_every: int) -> bool:
+        """Return whether the pending global update must leave the model as it is, because the two have diverged."""
+        assert self.arrival is not None
+        if self.arrival.publication.keeps_local is not None:
+            return self.arrival.publication.keeps_local
+        if self.diverged_at is None or self.arrival.merged is None:
+            return self.diverged_at is not None
+        merged = self.arrival.merged.update
+        if merged.diverged_at is None:  # it was sent before the connection failed
+            return steps > merged.at_step
+        return self._is_long(steps - merged.at_step, sync_every)
+
+    def record_arrival(self, steps: int, *, keeps_local: bool) -> None:
+        """Update the divergence of the fragment for the pending global update, before :meth:`take`."""
+        assert self.arrival is not None
+        # A restarted syncer publishes the same parameters again.
+        if self.version is None or self.arrival.publication.version.outer_step != self.version.outer_step:
+            self.interval_steps = steps - self.changed_at
+            self.changed_at = steps
+        if not keeps_local:
+            self.diverged_at = None
+
     def take(self, *, discards_progress: bool) -> AppliedVersion:
         """Replace the stored global parameters with those of the pending global update, if there is one."""
         arrival = self.arrival
@@ -160,9 +226,11 @@ class LocalFragment:
             self.index, self.version, self.digest, merged.update if merged else None, discards_progress
         )
 
-    def start_over(self) -> AppliedVersion:
+    def start_over(self, steps: int) -> AppliedVersion:
         """Discard all local progress on this fragment, including any update that is in flight."""
         settled = self.take(discards_progress=True)
+        self.changed_at = steps
+        self.diverged_at = None
         self.shipped = None  # if it is merged later, that merge is applied in full
         if self.cut is not None:
             self.cut.is_void = True

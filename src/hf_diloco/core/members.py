@@ -34,6 +34,7 @@ class HeldFragment:
     asked_at: dict[RoundId, float] = field(default_factory=dict)  # the latest unanswered requests, oldest first
     merged_update: str | None = None  # id of the learner's last merged update
     merged_version: Version | None = None  # the version that it was merged into
+    num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
 
     @property
     def awaits_merge(self) -> bool:
@@ -90,6 +91,8 @@ class Member:
     applied_at: float = 0.0  # when it last acknowledged a global update
     apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # number of fragments of which it holds a version
+    tokens: int = 0  # trained in `steps`
+    is_leaving: bool = False  # it has sent `Leaving` on this connection
 
     def hold(self, fragment_index: int, version: Version | None) -> None:
         """Record which version of a fragment the learner has. ``None`` means that it has no usable version."""

@@ -46,10 +46,15 @@ def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
 
 
 def token_weight(tokens: int, steps: int) -> float:
-    """Return an update's weight, tokens² / steps, or 0 if ``steps`` is 0. Negative inputs raise ``ValueError``."""
+    """Return the paper's weight, tokens² / steps, or 0 if ``steps`` is 0. Negative inputs raise ``ValueError``."""
     if tokens < 0 or steps < 0:
         raise ValueError(f"tokens and steps must not be negative, got tokens={tokens}, steps={steps}")
     return tokens * tokens / steps if steps else 0.0
+
+
+def update_weight(tokens: int, steps: int, on_arrival: str) -> float:
+    """Return an update's weight within its round: its tokens, or :func:`token_weight` under the paper's rule."""
+    return token_weight(tokens, steps) if on_arrival == "overwrite" else float(tokens)
 
 
 def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
@@ -104,7 +109,7 @@ class MergeAccumulator:
 
         Args:
             update: The fragment's pseudogradient. No reference to it is kept.
-            weight: See :func:`token_weight`.
+            weight: See :func:`update_weight`.
             norms: The update's :func:`row_norms`, if already known.
             in_place: Whether ``update`` may be overwritten, which is faster and gives an identical result.
 

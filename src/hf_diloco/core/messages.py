@@ -23,11 +23,22 @@ class Version(NamedTuple):
     outer_step: int
 
 
+_NO_VERSION = Version(0, 0)
+
+
 class RoundId(NamedTuple):
     """Identifies a merge round by the number of the syncer process that opened it and a sequence number."""
 
     incarnation: int
     number: int
+
+
+class Shares(NamedTuple):
+    """How much the updates of one merge count. See :mod:`hf_diloco.core.shares`."""
+
+    num_learners: int  # that are working, in this merge or not; it determines the momentum and the boost
+    step_scale: float = 1.0  # multiplies the outer step
+    diverged_share: float = 0.0  # how far the parameters move toward the mean of the diverged learners
 
 
 # ---------------------------------------------------------------------------------------------- learner -> syncer
@@ -51,11 +62,13 @@ class Hello:
     apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
     data: DataSpec | None = None  # the training set, if the syncer should distribute it
     bookmark: str = ""  # from the `DataLease` that its checkpoint holds
+    kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
 
     @property
     def arrivals(self) -> list[list[int]]:
-        """The version of each fragment and the inner step at which it was applied, formatted for the event tape."""
-        return [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
+        """For the tape: each version, the inner step at which it was applied, and a 1 if it is in ``kept``."""
+        arrivals = [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
+        return [[*arrival, 1] if index in self.kept else arrival for index, arrival in enumerate(arrivals)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,6 +140,7 @@ class Update:
     wire_format: str
     held_seconds: float  # time from receiving the request to the step boundary that answered it
     at_step: int = 0  # inner steps completed by this process
+    diverged_at: int | None = None  # if the learner has diverged, the last outer step that its parameters include
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,6 +151,7 @@ class Applied:
     version: Version
     digest: str  # computed by the learner from its copy
     at_step: int = 0  # inner steps completed by this process
+    keeps_local: bool = False  # the learner has diverged, so only its anchor changed
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -264,6 +279,7 @@ class Ask:
 
     round: RoundId
     fragment_index: int
+    version: Version = _NO_VERSION  # the current one, which a diverged learner must hold before it answers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -329,6 +345,7 @@ class Publication:
     num_participants: int = 0
     wire_format: str = ""
     digest: str = ""  # of the value after applying
+    keeps_local: bool | None = None  # a replay dictates `Applied.keeps_local`
 
 
 @dataclass(frozen=True, kw_only=True)

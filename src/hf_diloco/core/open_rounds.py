@@ -9,11 +9,13 @@ from dataclasses import dataclass, field
 from hf_diloco._deprecated import renamed
 from hf_diloco.core.flow import Flow
 from hf_diloco.core.members import Member, Members
-from hf_diloco.core.messages import Ask, RoundClosed, RoundId, Send, Version
+from hf_diloco.core.messages import Ask, RoundClosed, RoundId, Send, Shares, Update, Version
 from hf_diloco.core.pace import Pace
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.shares import WorkShares
 
 _RAMP_DIVISOR = 16  # early in a run, the merge interval is the step count divided by this
+_TOLERATED_SLOWDOWN = 3.0  # even the earliest merges wait for a learner whose steps take this many times as long
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,7 @@ class MergeRound:
     num_asked: int
     quorum_seconds: float  # from opening to quorum
     grace_seconds: float  # from quorum to closing
+    shares: Shares | None = None
 
 
 @dataclass(frozen=True)
@@ -62,10 +65,15 @@ class OpenRound:
     final: bool  # the fragment's last round, which waits for all present learners
     asked_at: dict[int, float] = field(default_factory=dict)
     answered: set[int] = field(default_factory=set)
-    participants: list[tuple[int, str]] = field(default_factory=list)
+    updates: dict[int, Update] = field(default_factory=dict)  # the accepted ones, by learner
     quorum_at: float | None = None
     grace_seconds: float = 0.0
     closed_at: float | None = None
+    stragglers: set[int] = field(default_factory=set)  # they are asked, but a quorum does not wait for them
+
+    @property
+    def participants(self) -> list[tuple[int, str]]:
+        return [(learner_id, update.update_id) for learner_id, update in self.updates.items()]
 
     @property
     def collecting(self) -> bool:
@@ -83,6 +91,7 @@ class OpenRounds(dict[int, OpenRound]):
         pace: Pace,
         flow: Flow,
         last_closed: Sequence[RoundId | None],
+        shares: WorkShares,
     ) -> None:
         super().__init__()
         self.last_closed = list(last_closed)
@@ -91,14 +100,17 @@ class OpenRounds(dict[int, OpenRound]):
         self._members = members
         self._pace = pace
         self._flow = flow
+        self._shares = shares
         self._num_rounds = 0
 
     def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
         """Open a round for each fragment in ``due`` that can reach a quorum, up to the limit on concurrent rounds."""
         if not due:
             return
-        limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, self._flow.max_open_rounds())
         present = self._members.present
+        limit = self._flow.max_open_rounds()
+        if not any(member.is_leaving for member in present):
+            limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, limit)
         quorum = self._members.quorum()
         for fragment_index, outer_step in list(due.items()):
             if len(self) >= limit:
@@ -106,7 +118,8 @@ class OpenRounds(dict[int, OpenRound]):
             if fragment_index in self:
                 continue
             is_early = not final and due.is_extra(current[fragment_index].outer_step, outer_step)
-            if is_early and _excludes_a_learner(present, fragment_index):
+            stragglers = self._stragglers(fragment_index, outer_step, due.interval) if is_early else set()
+            if is_early and _excludes_a_learner(present, stragglers, fragment_index):
                 continue
             if final and not present and not self._members.may_return(now):
                 del due[fragment_index]  # no remaining learner can have anything to merge
@@ -115,9 +128,23 @@ class OpenRounds(dict[int, OpenRound]):
                 self._num_rounds += 1
                 round_id = RoundId(self._incarnation, self._num_rounds)
                 outer_step = max(outer_step, current[fragment_index].outer_step + 1)
-                self[fragment_index] = OpenRound(round_id, fragment_index, outer_step, now, final)
+                self[fragment_index] = OpenRound(
+                    round_id, fragment_index, outer_step, now, final, stragglers=stragglers
+                )
 
-    def ask(self, now: float) -> list[Send]:
+    def _stragglers(self, fragment_index: int, outer_step: int, interval: float) -> set[int]:
+        """Return the learners whose steps are too long for the frequent early merges, unless their turn has come."""
+        # A learner needs one step to answer a request, and another to apply the merge.
+        longest_seconds = max(interval / 2, _TOLERATED_SLOWDOWN) * self._members.pace_seconds
+        stragglers = set()
+        for member in self._members.present:
+            merged = member.fragments[fragment_index].merged_version
+            num_unmerged_steps = outer_step - (merged.outer_step if merged else 0)
+            if member.step_seconds > longest_seconds and num_unmerged_steps < self._config.sync_every:
+                stragglers.add(member.learner_id)
+        return stragglers
+
+    def ask(self, current: Sequence[Version], now: float) -> list[Send]:
         actions: list[Send] = []
         present = self._members.present
         for num_older_rounds, round in enumerate(self.values()):
@@ -135,7 +162,8 @@ class OpenRounds(dict[int, OpenRound]):
                 round.asked_at.update(dict.fromkeys(learner_ids, now))
                 for learner_id in learner_ids:
                     self._members[learner_id].fragments[round.fragment_index].record_ask(round.id, now)
-                actions.append(Send(learner_ids, Ask(round=round.id, fragment_index=round.fragment_index)))
+                ask = Ask(round=round.id, fragment_index=round.fragment_index, version=current[round.fragment_index])
+                actions.append(Send(learner_ids, ask))
         return actions
 
     def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
@@ -163,7 +191,7 @@ class OpenRounds(dict[int, OpenRound]):
                 continue
             waiting = self._expected(round, quorum, now) - round.answered
             if waiting and not round.final:
-                if round.quorum_at is None and len(round.participants) >= quorum:
+                if round.quorum_at is None and len(round.updates) >= quorum:
                     round.quorum_at = now
                     round.grace_seconds = self._grace(waiting, now)
                     self._pace.quorum_seconds.add(now - round.opened_at)
@@ -175,12 +203,17 @@ class OpenRounds(dict[int, OpenRound]):
         return actions
 
     def _expected(self, round: OpenRound, quorum: int, now: float) -> set[int]:
-        """Return the learners that may still answer in this round."""
+        """Return the learners that this round waits for."""
         present = self._members.present
         if round.final:
             return {member.learner_id for member in present} | self._members.may_return(now)
-        if not 0 < len(round.participants) < quorum:
-            return {member.learner_id for member in present if member.learner_id in round.asked_at}
+        if not 0 < len(round.updates) < quorum:
+            asked = [member for member in present if member.learner_id in round.asked_at]
+            # A learner that is being shut down may have less time left than the others need for one step.
+            leaving = [one for one in asked if one.is_leaving and (one.to_merge or one.learner_id in round.updates)]
+            if leaving:
+                return {member.learner_id for member in leaving}
+            return {member.learner_id for member in asked}.difference(round.stragglers if round.updates else ())
         # The quorum is incomplete, so include learners that have just reconnected or may soon.
         askable = {member.learner_id for member in present if member.may_be_asked(round.fragment_index)}
         return askable | self._members.may_return(now)
@@ -194,7 +227,7 @@ class OpenRounds(dict[int, OpenRound]):
         actions: list[Send | MergeRound | DiscardRound] = []
         fragment_index = round.fragment_index
         round.closed_at = now
-        merges = len(round.participants) >= (1 if round.final else quorum)
+        merges = len(round.updates) >= (1 if round.final else quorum)
         not_merged = round.asked_at.keys() - (round.answered if merges else ())
         if recipients := tuple(sorted(self._members.linked(not_merged))):
             actions.append(Send(recipients, RoundClosed(round=round.id, fragment_index=fragment_index)))
@@ -213,6 +246,7 @@ class OpenRounds(dict[int, OpenRound]):
             num_asked=len(round.asked_at),
             quorum_seconds=quorum_at - round.opened_at,
             grace_seconds=now - quorum_at,
+            shares=self._shares.of_merge(round.updates, round.outer_step, now),
         )
         return [*actions, merge]
 
@@ -240,13 +274,15 @@ class OpenRounds(dict[int, OpenRound]):
         ]
 
 
-def _excludes_a_learner(present: Sequence[Member], fragment_index: int) -> bool:
+def _excludes_a_learner(present: Sequence[Member], stragglers: set[int], fragment_index: int) -> bool:
     """Return whether a round would open while a learner still waits for the previous merge, and none is leaving.
 
-    A learner near the syncer would otherwise merge alone in between, and its updates would be added, not averaged.
+    A learner near the syncer would otherwise merge alone in between, which is noisier than a joint merge.
     """
     is_urgent = any(member.to_merge for member in present)
-    return not is_urgent and any(member.fragments[fragment_index].awaits_merge for member in present)
+    return not is_urgent and any(
+        member.fragments[fragment_index].awaits_merge for member in present if member.learner_id not in stragglers
+    )
 
 
 @renamed(hasten="expedite")

@@ -8,13 +8,13 @@ DiLoCo (arXiv 2311.08105) and Decoupled DiLoCo (arXiv 2604.21428) use SGD with N
 
 This momentum also lengthens the step, by up to 1 + μ / (1 - μ), so lr and μ must be tuned together for each number of
 learners and length of run. The default momentum changes only the direction of the step. It grows with the number of
-merged learners M, and is zero for a single learner:
+working learners M, and is zero for a single learner:
 
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
 With the `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), which keeps its norm.
 `outer_boost` multiplies lr by 1 + boost (1 - 1 / √M). With the `auto` rule and M > 1, a classifier gets the limit of
-that factor, 1 + boost.
+that factor, 1 + boost. Each step is also multiplied by a `scale` from shares.py.
 """
 
 from __future__ import annotations
@@ -102,11 +102,13 @@ class OuterOptimizer:
             pass
 
     @torch.no_grad()
-    def moved_slabs(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> Iterator[Tensor]:
+    def moved_slabs(
+        self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1, scale: float = 1.0
+    ) -> Iterator[Tensor]:
         """Run :meth:`step` incrementally, yielding each updated chunk. The caller must exhaust the iterator."""
         self._check(pseudogradients, "pseudogradient")
         for name in self._values:
-            step = self.begin_step(name, num_learners)
+            step = self.begin_step(name, num_learners, scale)
             pseudogradient = pseudogradients[name]
             if self._orthogonalize and step.orthogonalizes:
                 self._orthogonalize(pseudogradient)
@@ -125,7 +127,7 @@ class OuterOptimizer:
                     moving.sub_(delta, alpha=lr)
                 yield moving.sub_(mean, alpha=lr * step.momentum if self._nesterov else lr)
 
-    def begin_step(self, name: str, num_learners: int) -> OuterStep:
+    def begin_step(self, name: str, num_learners: int, scale: float = 1.0) -> OuterStep:
         """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step."""
         value = self._values[name]
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
@@ -139,7 +141,7 @@ class OuterOptimizer:
             value=value,
             buffer=self._buffers.get(name),
             is_first=is_first,
-            lr=self._lr * (1 + self._boost * boost_share),
+            lr=self._lr * (1 + self._boost * boost_share) * scale,
             momentum=momentum,
             keeps_length=self._momentum is None,
             orthogonalizes=self._orthogonalize is not None and num_learners > 1,

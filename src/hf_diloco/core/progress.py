@@ -53,7 +53,7 @@ class OperationKind(IntEnum):
     WRITE = 4  # payload: the published value, which replaces the live one
     CUT = 5  # read the fragment, for an update or an offer
     START_OVER = 6  # write the published values of all fragments
-    ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step after connecting
+    ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step, and leave the model as it is
     EVALUATE = 8  # evaluate the published values after this boundary
     MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
     KEEP_UP = ADVANCE_CLOCK  # deprecated alias
@@ -161,10 +161,7 @@ class LearnerState:
     @property
     def has_work(self) -> bool:
         """Whether an operation is pending for the next step boundary."""
-        work = any(
-            fragment.has_arrived or fragment.has_offer or (fragment.ask is not None and fragment.cut is None)
-            for fragment in self.fragments
-        )
+        work = any(fragment.has_arrived or fragment.has_offer or fragment.can_answer for fragment in self.fragments)
         return work or bool(self._priority_operations) or _Reset.WANTED in self._reset
 
     @property
@@ -200,7 +197,8 @@ class LearnerState:
             fragment.ask = fragment.arrival = fragment.asked_at = None
         held = tuple(fragment.applied.version for fragment in self.fragments)
         applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
-        return replace(self._hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
+        kept = tuple(fragment.index for fragment in self.fragments if fragment.applied.keeps_local)
+        return replace(self._hello, global_step=self.clock.global_step, held=held, applied_at=applied_at, kept=kept)
 
     def link_down(self, now: float) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
@@ -355,8 +353,7 @@ class LearnerState:
             is_decoding = any(fragment.arrival is not None and not fragment.has_arrived for fragment in self.fragments)
             return [] if is_decoding else [self._plan_reset()]
         planned: list[Operation] = []
-        # Skip fragments whose previous pseudogradient is still being encoded, as it may already answer the request.
-        requests = sorted((one.ask[1], one.index) for one in self.fragments if one.ask is not None and one.cut is None)
+        requests = sorted((one.ask[1], one.index) for one in self.fragments if one.ask is not None and one.can_answer)
         answered = {index for _, index in requests[:max_copies]}
         # Plan requested fragments first, because the syncer is waiting for them and the plan's size is limited.
         for fragment in sorted(self.fragments, key=lambda fragment: fragment.ask is None):
@@ -369,7 +366,9 @@ class LearnerState:
             if fragment.ask is not None and fragment.index in answered and len(planned) < max_operations:
                 (ask, arrived_at), fragment.ask = fragment.ask, None
                 if fragment.version is not None:
-                    fragment.cut = PendingUpdate(ask, now - arrived_at, fragment.anchor, fragment.version)
+                    fragment.cut = PendingUpdate(
+                        ask, now - arrived_at, fragment.anchor, fragment.version, diverged_at=fragment.diverged_at
+                    )
                     planned.append(Operation(OperationKind.CUT, fragment.index, cut=fragment.cut))
         if self.must_evaluate and len(planned) < max_operations:  # after applying the pending global updates
             self.must_evaluate = False
@@ -383,7 +382,12 @@ class LearnerState:
         arrival = fragment.arrival
         is_stale = fragment.carries_too_much(self.counters.steps, self.welcome.sync_every)
         keeps = carries and self.has_trained and not is_stale
+        keeps_local = keeps and fragment.keeps_local(self.counters.steps, self.welcome.sync_every)
+        fragment.record_arrival(self.counters.steps, keeps_local=keeps_local)
         settled = fragment.take(discards_progress=not keeps)
+        if keeps_local:
+            settled.keeps_local = True
+            return Operation(OperationKind.ADVANCE_CLOCK, fragment.index, settled.version.outer_step, settled=[settled])
         kind, payload = (OperationKind.ADD, arrival.correction) if keeps else (OperationKind.WRITE, arrival.value)
         if arrival.pinned_value is not None:
             payload = arrival.pinned_value
@@ -394,7 +398,7 @@ class LearnerState:
     def _plan_reset(self) -> Operation:
         """Plan to restore the global parameters of all fragments together, and block other operations until then."""
         self._reset = _Reset.PLANNED
-        settled = [fragment.start_over() for fragment in self.fragments]
+        settled = [fragment.start_over(self.counters.steps) for fragment in self.fragments]
         return Operation(
             OperationKind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled
         )
@@ -427,6 +431,9 @@ class LearnerState:
             if operation.kind is OperationKind.START_OVER:
                 self._reset &= ~_Reset.PLANNED
                 actions.append(ms.WasReset(at_step=self.counters.steps))
+        if steps and self.welcome is not None and self.welcome.on_arrival == "carry":
+            for fragment in self.fragments:
+                fragment.check_divergence(self.counters.steps, self.welcome.sync_every)
         if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
             actions.append(self.report())
         return actions
@@ -446,6 +453,7 @@ class LearnerState:
             wire_format=self.welcome.wire_format,
             held_seconds=cut.held_seconds,
             at_step=self.counters.steps,
+            diverged_at=cut.diverged_at,
         )
         return cut if cut.update.steps else fragment.encoded(None)
 

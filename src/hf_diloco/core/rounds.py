@@ -31,6 +31,7 @@ from hf_diloco.core.open_rounds import (
 )
 from hf_diloco.core.pace import Pace
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.shares import WorkShares
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +91,8 @@ class Rounds:
         closed = [RoundId(incarnation, 0) if recovered else None] * config.num_fragments
         self._pace = Pace(config)
         self._flow = Flow(config, self.members)
-        self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, self._flow, closed)
+        self._shares = WorkShares(config, self.members, held)
+        self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, self._flow, closed, self._shares)
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         self._due = DueFragments(config)
@@ -218,6 +220,7 @@ class Rounds:
                 if message.is_waiting and not message.is_settled and not member.to_merge:
                     self._on_leaving(member, now)  # the clock may not advance, so its merges would never fall due
             case ms.Leaving():
+                member.is_leaving = True
                 self._on_leaving(member, now)
             case ms.Goodbye():
                 self._on_goodbye(member, message, now)
@@ -256,6 +259,7 @@ class Rounds:
         member.linked_at = now
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model(shape for _, shape in hello.shapes)
+        member.is_leaving = False
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
         member.global_step = max(member.global_step, hello.global_step)
         self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
@@ -300,6 +304,7 @@ class Rounds:
             member.step_seconds = message.step_seconds
         if message.steps > member.steps:
             member.steps = message.steps
+            member.tokens = message.tokens
             member.progressed_at = now
         member.finished = member.finished or message.finished
 
@@ -335,7 +340,7 @@ class Rounds:
             self._reject(learner_id, update, "is based on outdated parameters")
             held.full_needed = True
             return
-        round.participants.append((learner_id, update.update_id))
+        round.updates[learner_id] = update
         self._actions.append(AcceptUpdate(stale))
 
     def _reject(self, learner_id: int, update: ms.Update, reason: str) -> None:
@@ -348,6 +353,8 @@ class Rounds:
             held.in_flight = None
             member.hold(message.fragment_index, message.version)
             member.applied_at = now
+            if not message.keeps_local:
+                held.num_tokens_applied = self._shares.num_tokens[message.fragment_index]
             if message.version == self.current[message.fragment_index] and member.progressed_at is not None:
                 self._pace.sync_seconds.add(now - self._closed_at[message.fragment_index])
 
@@ -369,7 +376,7 @@ class Rounds:
             self.open_rounds.open_due(self._due, self.current, now, final=self.phase == "draining")
         if not self._due and not self.open_rounds:
             self._actions += self._ending.save()
-        self._actions += self.open_rounds.ask(now)
+        self._actions += self.open_rounds.ask(self.current, now)
         self._publish()
         self._actions += self._ending.release(self.current, now)
         self.wake_at = self._next_deadline(now)
@@ -397,6 +404,7 @@ class Rounds:
             held = self.members[learner_id].fragments[fragment_index]
             held.merged_update = update_id
             held.merged_version = self.current[fragment_index]
+        self._shares.num_tokens[fragment_index] += sum(update.tokens for update in round.updates.values())
         self._pace.round_seconds.add(now - round.opened_at)
         if self.phase == "training" and not any(member.finished for member in self.members.values()):
             self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
@@ -456,7 +464,9 @@ class Rounds:
     def _finish(self, now: float) -> None:
         self._actions += self._ending.stop_stragglers(now)
         if self.started and self._ending.begins_to_drain(now):
-            self.outer_step += 1
+            # With a quorum above 1, the clock has followed a slower learner than the one that finished the run.
+            finished_steps = [member.global_step for member in self.members.values() if member.finished]
+            self.outer_step = max([self.outer_step, *finished_steps]) + 1
             self._due.all_at(self.outer_step)
 
     def _publish(self) -> None:

@@ -170,6 +170,7 @@ class Merge(_Message, frozen=True):
     fragment_index: int
     version: Version
     updates: dict[int, str]
+    shares: ms.Shares | None = None
 
 
 class Merged(_Message, frozen=True):

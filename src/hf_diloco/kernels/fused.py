@@ -190,10 +190,11 @@ class FusedArithmetic(Arithmetic):
         num_learners: int,
         published: Tensor,
         wire_format: str,
+        scale: float = 1.0,
     ) -> tuple[Tensor, str]:
         size = fragment.num_parameters
         delta = _Operand(merged, size)
-        step = outer.begin_step("value", num_learners)
+        step = outer.begin_step("value", num_learners, scale)
         if step.orthogonalizes:
             self.orthogonalize_(merged, fragment, wire_format)
         buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)

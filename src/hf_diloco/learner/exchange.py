@@ -369,13 +369,7 @@ class Exchange:
             self.send(action)
 
     def _confirm(self, settled: AppliedVersion) -> None:
-        applied = ms.Applied(
-            fragment_index=settled.fragment_index,
-            version=settled.version,
-            digest=settled.digest if settled.live is None else digest(settled.live.result()),
-            at_step=settled.at_step,
-        )
-        self.send(applied)
+        self.send(settled.acknowledgement(settled.digest if settled.live is None else digest(settled.live.result())))
 
     @property
     def _carries(self) -> bool:

@@ -14,7 +14,7 @@ from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.arithmetic import Arithmetic
 from hf_diloco.core.data_records import Allotment, DataPlan
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.messages import RoundId, Version
+from hf_diloco.core.messages import RoundId, Shares, Version
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.simulate.spool import Spool, SpooledQueue
@@ -39,6 +39,7 @@ class Cut(_Record, frozen=True):
     tokens: int
     arithmetic: str = Arithmetic.name  # of its merge
     norm: float = 0.0
+    diverged_at: int | None = None
 
 
 class Arrival(_Record, frozen=True):
@@ -47,6 +48,7 @@ class Arrival(_Record, frozen=True):
     version: Version
     at_step: int
     is_confirmed: bool = True  # False if only a `join` event lists it
+    keeps_local: bool = False
 
 
 class Merge(_Record, frozen=True):
@@ -57,6 +59,7 @@ class Merge(_Record, frozen=True):
     version: Version
     digest: str
     cuts: list[Cut]
+    shares: Shares | None = None
 
     def __str__(self) -> str:
         return f"the merge of fragment {self.fragment_index} at step {self.version.outer_step} (line {self.line})"
@@ -218,9 +221,11 @@ class Recording:
             self._by_incarnation[process.incarnation] = process
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
-        for index, (incarnation, outer_step, at_step) in enumerate(event.held):
+        for index, (incarnation, outer_step, at_step, *kept) in enumerate(event.held):
             self._arrive(
-                event.learner_id, index, Arrival(Version(incarnation, outer_step), at_step, is_confirmed=False)
+                event.learner_id,
+                index,
+                Arrival(Version(incarnation, outer_step), at_step, is_confirmed=False, keeps_local=bool(kept)),
             )
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
@@ -237,7 +242,9 @@ class Recording:
             process.begins_at = event.outer_step if process.begins_at is None else process.begins_at
 
     def _on_applied(self, number: int, event: events.Applied) -> None:
-        self._arrive(event.learner_id, event.fragment_index, Arrival(event.version, event.at_step))
+        self._arrive(
+            event.learner_id, event.fragment_index, Arrival(event.version, event.at_step, keeps_local=event.keeps_local)
+        )
 
     def _on_reset(self, number: int, event: events.Reset) -> None:
         self.processes[event.learner_id][-1].resets.append(event.at_step)
@@ -256,14 +263,22 @@ class Recording:
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index
         round_id = event.round
-        merge = Merge(number, index, event.version, event.digest, [])
+        merge = Merge(number, index, event.version, event.digest, [], event.shares)
         arithmetic = event.arithmetic or Arithmetic.name
         for one in event.participants:
             process = self._by_incarnation.get(one.incarnation)
             if process is None:
                 raise DiLoCoError(f"In {merge}, an update is from a process that never joined: {one.update_id}.")
             cut = Cut(
-                process.learner_id, round_id, one.anchor, one.at_step, one.steps, one.tokens, arithmetic, one.norm
+                process.learner_id,
+                round_id,
+                one.anchor,
+                one.at_step,
+                one.steps,
+                one.tokens,
+                arithmetic,
+                one.norm,
+                one.diverged_at,
             )
             process.is_reseeded = event.arithmetic is not None or self.is_simulated
             process.operations[index].put((*cut.anchor, number), cut)

@@ -214,6 +214,7 @@ class Replay:
             )
         assert payload is not None
         self.state.arithmetic = recorded_arithmetic(cut.arithmetic)
+        message = replace(message, diverged_at=cut.diverged_at)
         self._received[cut.round, cut.learner_id] = self._executor.check(message, payload.clone())
         self._complete(learner, index)
         self._merge(index)
@@ -256,11 +257,12 @@ class Replay:
         for cut in merge.cuts:
             received = self._received.pop((cut.round, cut.learner_id))
             is_stale = cut.anchor != self.state.versions[index]
-            norm = self._executor.add(received, token_weight(cut.tokens, cut.steps), stale_anchor=is_stale)
+            weight = token_weight(cut.tokens, cut.steps) if merge.shares is None else float(cut.tokens)
+            norm = self._executor.add(received, weight, stale_anchor=is_stale)
             deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
             updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
-        self._executor.merge(merge.cuts[0].round, index, merge.version, updates)
+        self._executor.merge(merge.cuts[0].round, index, merge.version, updates, merge.shares)
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")
         self._on_merge()
@@ -342,6 +344,7 @@ class Replay:
             publication = ms.Publication(
                 fragment_index=index, version=operation.version, base=None, closed_round=None, wire_format="fp32",
                 digest=digest, merged_updates=tuple((learner.learner_id, update_id) for update_id in merged[-1:]),
+                keeps_local=operation.keeps_local,
             )  # fmt: skip
             self._send(learner, publication, value.view(torch.uint8))
 

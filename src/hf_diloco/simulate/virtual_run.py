@@ -25,7 +25,6 @@ from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.fault_detection import FaultDetector, Verdict
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
-from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.core.pace import Clock
 from hf_diloco.core.progress import Action, LearnerState, Operation, OperationKind
@@ -279,7 +278,9 @@ class VirtualRun:
                 self._accept(stale_anchor=action.stale_anchor)
             elif isinstance(action, MergeRound):
                 self._detector.close(action.round)
-                self._executor.merge(action.round, action.fragment_index, action.version, dict(action.participants))
+                self._executor.merge(
+                    action.round, action.fragment_index, action.version, dict(action.participants), action.shares
+                )
                 self._keep_difference(action.fragment_index)
                 self._record_merge(action)
                 self.participants[len(action.participants)] += 1
@@ -303,7 +304,7 @@ class VirtualRun:
         assert self._arrived is not None
         learner, checked = self._arrived
         update, loss = checked.update, self._losses.get(learner.learner_id)
-        weight = token_weight(update.tokens, update.steps)
+        weight = self.state.weight(update)
         norm = self._executor.add(checked, weight, stale_anchor=stale_anchor)
         self._participants.setdefault(update.round, []).append(
             participant(learner.learner_id, update, tokens_trained=learner.tokens, loss=loss, weight=weight, norm=norm)
@@ -421,12 +422,7 @@ class VirtualLearner:
             is_known = digest(action.live) == action.publication.digest
             self._perform(self._progress.decoded(action, action.live if is_known else None))
         elif isinstance(action, AppliedVersion):
-            self._send_to_syncer(
-                ms.Applied(
-                    fragment_index=action.fragment_index, version=action.version, digest=action.digest,
-                    at_step=action.at_step,
-                )
-            )  # fmt: skip
+            self._send_to_syncer(action.acknowledgement(action.digest))
         elif action is not None:
             self._send_to_syncer(action)
 

@@ -33,6 +33,7 @@ class MergeExecutor:
     def __init__(self, state: GlobalState) -> None:
         self._state = state
         self._sums: dict[ms.RoundId, MergeAccumulator] = {}
+        self._diverged_sums: dict[ms.RoundId, MergeAccumulator] = {}
         self._largest = max(state.layout.fragments[index].num_parameters for index in state.owned)
         self._spare: list[Tensor] = []  # accumulator memory; reusing it is cheaper than page faults
 
@@ -55,20 +56,32 @@ class MergeExecutor:
     def add(self, checked: CheckedUpdate, weight: float, *, stale_anchor: bool) -> float:
         """Accumulate an update and return the norm of its pseudogradient. The payload can be freed afterwards."""
         update = checked.update
-        if update.round not in self._sums:
+        is_diverged = update.diverged_at is not None
+        sums = self._diverged_sums if is_diverged else self._sums
+        if update.round not in sums:
             buffer = self._spare.pop() if self._spare else new_buffer(self._largest)
-            self._sums[update.round] = self._state.new_accumulator(update.fragment_index, buffer)
+            sums[update.round] = self._state.new_accumulator(update.fragment_index, buffer, is_diverged=is_diverged)
         pseudogradient = self._state.pseudogradient(update.fragment_index, checked.payload, stale_anchor=stale_anchor)
         norms = checked.row_norms if pseudogradient is checked.payload else None
-        return self._sums[update.round].add(pseudogradient, weight, norms, in_place=True)
+        return sums[update.round].add(pseudogradient, weight, norms, in_place=True)
 
-    def merge(self, round_id: ms.RoundId, fragment_index: int, version: ms.Version, updates: Mapping[int, str]) -> None:
+    def merge(
+        self,
+        round_id: ms.RoundId,
+        fragment_index: int,
+        version: ms.Version,
+        updates: Mapping[int, str],
+        shares: ms.Shares | None = None,
+    ) -> None:
         """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
-        self._state.merge(fragment_index, self._sums[round_id].result(), version, updates)
+        merged = self._sums[round_id].result() if round_id in self._sums else None
+        diverged = self._diverged_sums[round_id].result() if round_id in self._diverged_sums else None
+        self._state.merge(fragment_index, merged, version, updates, shares, diverged)
         self.discard(round_id)
 
     def discard(self, round_id: ms.RoundId) -> None:
         """Discard any updates accumulated for a round."""
+        self._diverged_sums.pop(round_id, None)
         accumulator = self._sums.pop(round_id, None)
         if accumulator is not None and sum(buffer.nbytes for buffer in self._spare) < MERGE_CACHE_BYTES:
             self._spare.append(accumulator.buffer)
@@ -76,4 +89,5 @@ class MergeExecutor:
     def clear(self) -> None:
         """Drop all open rounds and free their memory."""
         self._sums.clear()
+        self._diverged_sums.clear()
         self._spare.clear()

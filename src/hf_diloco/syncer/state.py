@@ -14,8 +14,8 @@ from hf_diloco.core.arithmetic import Arithmetic
 from hf_diloco.core.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.merge import MergeAccumulator
-from hf_diloco.core.messages import Publication, Version
+from hf_diloco.core.merge import MergeAccumulator, update_weight
+from hf_diloco.core.messages import Publication, Shares, Update, Version
 from hf_diloco.core.outer import OuterOptimizer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 from hf_diloco.core.shard_messages import FragmentInfo
@@ -143,9 +143,15 @@ class GlobalState:
         self.merged[fragment_index].update(result.merged)
 
     @renamed_arguments(room="buffer")
-    def new_accumulator(self, fragment_index: int, buffer: Tensor | None = None) -> MergeAccumulator:
-        rule = self._configs[fragment_index].merge
+    def new_accumulator(
+        self, fragment_index: int, buffer: Tensor | None = None, *, is_diverged: bool = False
+    ) -> MergeAccumulator:
+        rule = "average" if is_diverged else self._configs[fragment_index].merge
         return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], rule, buffer)
+
+    def weight(self, update: Update) -> float:
+        """Return the weight of an update within its round."""
+        return update_weight(update.tokens, update.steps, self._config.on_arrival)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
         """Convert a learner's update (parameters before local training minus parameters after) to a pseudogradient.
@@ -163,15 +169,40 @@ class GlobalState:
             for difference, new, old in zip(shipped(), slabs(published), slabs(previous), strict=True)
         )
 
-    def merge(self, fragment_index: int, merged: Tensor, version: Version, updates: Mapping[int, str]) -> None:
-        """Apply the outer step to a fragment and encode the resulting parameter difference for the learners."""
+    def merge(
+        self,
+        fragment_index: int,
+        merged: Tensor | None,
+        version: Version,
+        updates: Mapping[int, str],
+        shares: Shares | None = None,
+        diverged: Tensor | None = None,
+    ) -> None:
+        """Apply the outer step to a fragment and encode the resulting parameter difference for the learners.
+
+        Args:
+            fragment_index: The fragment.
+            merged: The merged pseudogradient of the learners that have not diverged, if any. It may be overwritten.
+            version: The version that results.
+            updates: The ID of each learner's update.
+            shares: How much the updates count. By default, they take a whole outer step.
+            diverged: The mean pseudogradient of the diverged learners, if any. It may be overwritten.
+        """
+        num_learners, scale, diverged_share = shares or Shares(len(updates))
+        value, outer = self.values[fragment_index], self._outer[fragment_index]
+        if merged is None:
+            assert diverged is not None
+            merged, scale = diverged, diverged_share
+            outer = OuterOptimizer({"value": value}, lr=1.0, momentum=0.0)
+        elif diverged is not None:
+            value.sub_(diverged.mul_(diverged_share))
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
         fragment = self.layout.fragments[fragment_index]
         wire_format = self._configs[fragment_index].wire_format
         difference, new_digest = self.arithmetic.step_and_publish(
-            fragment, self._outer[fragment_index], merged, len(updates), published, wire_format
+            fragment, outer, merged, num_learners, published, wire_format, scale
         )
         self.differences[fragment_index].add(self.versions[fragment_index], difference)
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))

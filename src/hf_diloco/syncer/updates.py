@@ -12,7 +12,6 @@ from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.fault_detection import FaultDetector, Verdict
-from hf_diloco.core.merge import token_weight
 from hf_diloco.core.open_rounds import MergeRound
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
@@ -50,6 +49,7 @@ def participant(
         loss=loss,
         weight=weight,
         norm=norm,
+        diverged_at=update.diverged_at,
     )
 
 
@@ -73,6 +73,7 @@ def round_event(
         journal_seconds=round(report.journal_seconds, 4),
         update_seconds=round(report.update_seconds, 4),
         arithmetic=report.arithmetic,
+        shares=action.shares,
     )
 
 
@@ -165,7 +166,7 @@ class Updates:
         assert arrived is not None
         learner_id = arrived.learner_id
         message = arrived.update
-        weight = token_weight(message.tokens, message.steps)
+        weight = self._state.weight(message)
         self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, stale_anchor))
         collected = self._collected.setdefault(message.round, _Collected(message.fragment_index))
         collected.bytes_received += arrived.num_bytes
@@ -189,7 +190,7 @@ class Updates:
         self._compare(action.round)
         self._merging[action.round] = action
         index = action.fragment_index
-        self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants)))
+        self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants), action.shares))
         return self.poll()
 
     def poll(self) -> list[events.Round]:

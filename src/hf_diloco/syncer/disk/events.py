@@ -86,6 +86,7 @@ class Participant(Struct, kw_only=True):
     loss: float | None = None
     weight: float = 0.0
     norm: float = 0.0
+    diverged_at: int | None = None  # see `messages.Update`
 
     @property
     def incarnation(self) -> str:
@@ -111,6 +112,7 @@ class Round(Event, kw_only=True, tag="round"):
     journal_seconds: float = 0.0
     update_seconds: float = 0.0  # spent on checking and adding the updates
     arithmetic: str | None = None  # the merge implementation, which a replay must match; None before release 0.3.0
+    shares: ms.Shares | None = None  # None for the paper's rule, which all merges followed before release 0.5.0
 
 
 class Applied(Event, kw_only=True, tag="applied"):
@@ -121,11 +123,19 @@ class Applied(Event, kw_only=True, tag="applied"):
     version: Version
     digest: str = ""
     at_step: int = 0
+    keeps_local: bool = False  # see `messages.Applied`
 
     @classmethod
     def from_message(cls, learner_id: int, message: ms.Applied) -> Applied:
         index, version, digest = message.fragment_index, message.version, message.digest
-        return cls(learner_id=learner_id, fragment_index=index, version=version, digest=digest, at_step=message.at_step)
+        return cls(
+            learner_id=learner_id,
+            fragment_index=index,
+            version=version,
+            digest=digest,
+            at_step=message.at_step,
+            keeps_local=message.keeps_local,
+        )
 
 
 class DataJoin(Event, kw_only=True, tag="data_join"):

@@ -157,7 +157,7 @@ class FragmentOwner:
             return
         self._cached.pop(index, None)
         self._evict_differences()
-        self._executor.merge(command.round, index, command.version, command.updates)
+        self._executor.merge(command.round, index, command.version, command.updates, command.shares)
         del self._rounds[command.round]
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)
