@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,8 +18,8 @@ from torch import Tensor
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core import shard_messages as sm
+from hf_diloco.core.ancestry import Ancestry
 from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.messages import Version
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.core.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.core.shards import COORDINATOR, fragments_of
@@ -34,7 +34,6 @@ from hf_diloco.syncer.data import Distribution
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.fragment_files import write_initial
 from hf_diloco.syncer.disk.journal import Journal
-from hf_diloco.syncer.disk.rollback import last_rollback
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, read_history
 from hf_diloco.syncer.disk.saver import Saver
@@ -42,6 +41,8 @@ from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
+from hf_diloco.syncer.hangs import Hangs
+from hf_diloco.syncer.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.pump import EventPump
@@ -86,6 +87,7 @@ class RunCoordinator:
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
         self.num_restarts = 0  # of the syncer, after it died
+        self.ancestry = Ancestry()
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self._evictions = Evictions(run_directory.path)
@@ -93,10 +95,6 @@ class RunCoordinator:
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
         self._unsharded: set[int] = set()  # learners that may all be reading the same data
-        self._run_key_prefix = ""
-        with contextlib.suppress(OSError):  # a full disk must not prevent a resume
-            rollback = last_rollback(run_directory)  # results from before it are obsolete
-            self._run_key_prefix = f"{run_directory.read_or_make_run_id()}/{rollback.number}"
         journal = Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
@@ -118,11 +116,11 @@ class RunCoordinator:
             remote_fragments=self.state.remote,
         )
         self._evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
+        self._hangs = Hangs(self.rounds.members, tape)
 
     def _resume(self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int) -> Recovered:
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation)
-        since = () if history.is_forgotten else read_events(directory.tape, saved.facts.tape_bytes)
-        self.data.restore(saved.facts.data, since, recovery.merges)
+        self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
         self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):
@@ -139,10 +137,11 @@ class RunCoordinator:
         assert self.run_spec.config.total_steps is not None
         return min(self.rounds.outer_step, self.run_spec.config.total_steps)
 
-    def has_reached(self, held: Sequence[Version]) -> bool:
-        """Return ``False`` if a learner's fragment versions are ahead of the run, for example after a rollback."""
-        newest = max(version.outer_step for version in self.state.versions)
-        return all(version.outer_step <= max(newest, self._lost_until) for version in held)
+    def refusal_by_history(self, hello: ms.Hello) -> ms.Refused | None:
+        """Return the refusal for a learner whose parameters or checkpoint do not fit the run's history, if any."""
+        newest = max(self._lost_until, *(version.outer_step for version in self.state.versions))
+        refusal = refusal_of_running(hello, self.ancestry, newest)
+        return refusal or refusal_of_checkpoint(hello, self.ancestry, self.run_spec, self.outer_step)
 
     def join(self, learner_id: int, hello: ms.Hello) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
@@ -165,13 +164,17 @@ class RunCoordinator:
         plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
         to_welcome = [learner_id]
         self._evaluations.forget(learner_id)
+        self._hangs.forget(learner_id)
         if self.rounds.phase == "training" and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
-        run_key = self._run_key_prefix and f"{self._run_key_prefix}/{self.run_spec.num_epochs or welcome.total_steps}"
-        self._links.send(to_welcome, replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key))
+        run_key = self.ancestry.run_key(self.run_spec.num_epochs or welcome.total_steps)
+        welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
+        self._links.send(to_welcome, welcome)
+        if warning := checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step):
+            self._tape.warn(warning, [learner_id])
         if plan is None and hello.num_shards is None and learner_id not in self._unsharded:
             self._unsharded.add(learner_id)
             if len(self._unsharded) == 2:
@@ -199,6 +202,7 @@ class RunCoordinator:
             )
         )
         self._evaluations.forget(learner_id)
+        self._hangs.forget(learner_id)
         self._constants.forget(learner_id)
         self._shards.close_session(learner_id)
         self._handle(learner_id, goodbye)
@@ -227,7 +231,12 @@ class RunCoordinator:
         if not self._is_connected(learner_id):
             return  # it was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None else payload.numel()
+        if isinstance(message, ms.Alive | ms.Progress | ms.DataReport):
+            self._hangs.record_progress(learner_id, time.monotonic())
         match message:
+            case ms.Alive():
+                if message.begins_evaluation:
+                    self._evaluations.confirm(learner_id)
             case ms.Progress():
                 self.ledger.account(learner_id).report(message)
                 self._handle(learner_id, message)
@@ -296,7 +305,12 @@ class RunCoordinator:
 
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""
-        self._perform(self.rounds.tick(time.monotonic()))
+        now = time.monotonic()
+        self._hangs.check(now)
+        for learner_id in self._hangs.hung:
+            self.data.revoke(learner_id)
+        self._evaluations.withdraw_if_stuck(self._hangs.hung, now)
+        self._perform(self.rounds.tick(now))
 
     def poll(self) -> None:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
@@ -421,6 +435,9 @@ class RunCoordinator:
             data=self.data.snapshot(),
             coverage=self.data.coverage(),
             num_restarts=self.num_restarts,
+            gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left),
+            ancestry=self.ancestry,
+            workload=self.ledger.workload,
         )
 
     def save(self) -> None:
@@ -461,7 +478,11 @@ class RunCoordinator:
             who: (member.state(now), "" if is_over else member.note(now)) for who, member in self.rounds.members.items()
         }
         if (evaluator := self._evaluations.evaluator) is not None and not is_over:
-            members[evaluator] = members[evaluator][0], "evaluating the global model"
+            state, note = members[evaluator]
+            if self._evaluations.has_begun or not note:
+                members[evaluator] = state, "evaluating the global model"
+        for learner_id, note in self._hangs.notes(now).items():
+            members[learner_id] = members[learner_id][0], note
         assert self.run_spec.config.total_steps is not None
         steps_per_second = self.ledger.rate("steps", self.outer_step, now)
         steps_left = self.run_spec.config.total_steps - self.outer_step
@@ -476,6 +497,8 @@ class RunCoordinator:
             status,
             state=self._state_name(),
             syncer_restarts=self.num_restarts,
+            tokens_planned=self.ledger.tokens_planned(self.run_spec),
+            tokens_undone=self.ancestry.tokens_undone,
             outer_step=self.outer_step,
             total_steps=self.run_spec.config.total_steps,
             ends_in_seconds=steps_left / steps_per_second if steps_per_second else None,
