@@ -7,7 +7,7 @@
 Transformers models are trained on one thread with a simulated clock, using the real protocol, merge and wire formats.
 Each result is appended to a file, so that an interrupted command can be resumed. Without --lr, the learning rate of
 a baseline or an ablation is halved and doubled on seed 0 until both neighbors of the best rate are worse. The defaults
-get the rate of data-parallel training. The Llama runs need a C++ compiler (torch.compile), and --docs needs matplotlib.
+get the rate of data-parallel training. The Llama runs need gcc, and --docs needs matplotlib.
 """
 
 from __future__ import annotations
@@ -74,9 +74,7 @@ STEP_LENGTHS = {
     "Pre-training, 2 learners": (replace(SMALL, num_learners=2), 2e-3),
     "Pre-training, 4 learners": (SMALL, 2e-3),
     "The same at twice the rate": (SMALL, 4e-3),
-    "Step times 1:1:2:4": (replace(SMALL, step_seconds=(1, 1, 2, 4)), 2e-3),
     "Fine-tuning, 4 learners": (PROSE, 4e-3),
-    "The same with 1 of 4 always down": (replace(PROSE, churn="lost"), 4e-3),
 }
 
 
@@ -95,31 +93,6 @@ def ablation(setup: Setup, **settings: Any) -> Setup:
     return replace(setup, settings=shared | setup.settings | settings)
 
 
-# Each row is run with orthogonalization and with --merge rda.
-MERGE_RULES = {
-    "Llama 0.9 M, 4 learners": Setup("llama-1m", 4),
-    "Llama 0.1 M, 4 learners": SMALL,
-    "The same with step times 1:1:2:4": replace(SMALL, step_seconds=(1, 1, 2, 4)),
-    "The same with `--wire-format int4`": replace(SMALL, settings={"wire_format": "int4"}),
-    "The same with Muon": MUON,
-    "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
-}
-# Each row is compared with the first row of its table.
-ABLATIONS = {
-    "churn": {
-        "3 learners, no faults": replace(PROSE, num_learners=3),
-        "1 of 4 always down": replace(PROSE, churn="lost"),
-        "1 of 4 always down, optimizer state kept": replace(PROSE, churn="kept"),
-    },
-    "design": {
-        "Blocks of 32 rows, before the momentum": SMALL,
-        "After the momentum": replace(SMALL, variant="after-momentum"),
-        "Newton-Schulz instead of `eigh`": replace(SMALL, variant="newton-schulz"),
-        "Blocks of 8 rows": replace(SMALL, variant="8-rows"),
-        "No blocks": replace(SMALL, variant="whole-slices"),
-        "Embeddings too": replace(SMALL, variant="embeddings"),
-    },
-}
 TRAFFIC = [
     Setup("llama-1m", 4, settings)
     for settings in (
@@ -215,9 +188,7 @@ def markdown(rows: list[dict[str, str]]) -> str:
 
 def tables(results: Results) -> dict[str, str]:
     """Return each table as Markdown, omitting rows without results."""
-    rows: dict[str, list[dict[str, str]]] = {
-        name: [] for name in ("tasks", "muon", "boost", "merge", *ABLATIONS, "traffic")
-    }
+    rows: dict[str, list[dict[str, str]]] = {name: [] for name in ("tasks", "muon", "boost", "traffic")}
     for label, setup in COMPARISONS.items():
         baseline = baseline_of(setup)
         if (theirs := results.best(baseline)) and (ours := results.at(setup, theirs[0].lr)):
@@ -231,18 +202,6 @@ def tables(results: Results) -> dict[str, str]:
         runs = {name: results.at(with_four_fragments(setup, **one), lr)[:1] for name, one in BOOSTS.items()}
         if any(runs.values()):
             rows["boost"].append({"Run": f"{label} ({lr:g})"} | {name: loss_cell(one) for name, one in runs.items()})
-    for label, setup in MERGE_RULES.items():
-        rda, orthogonal = ablation(setup, **RDA), ablation(setup)
-        if runs := results.best(orthogonal):
-            cells = {"`rda`": tuned_cell(results, rda), "`orthogonal`": tuned_cell(results, orthogonal)}
-            rows["merge"].append({"Run": label} | cells | {"Change": change_cell(runs, results.best(rda))})
-    for table, setups in ABLATIONS.items():
-        first = results.best(ablation(next(iter(setups.values()))))
-        rows[table] = [
-            {"Run": label, "Loss": tuned_cell(results, ablation(setup)), "Change": change_cell(runs, first)}
-            for label, setup in setups.items()
-            if (runs := results.best(ablation(setup)))
-        ]
     rows["traffic"] = [
         {
             "Settings": f"`{flags(setup)}`" if setup.settings else "None",
@@ -254,6 +213,13 @@ def tables(results: Results) -> dict[str, str]:
         if (runs := results.best(ablation(setup)))
     ]
     return {table: markdown(of_table) for table, of_table in rows.items()}
+
+
+def update_page(rendered: dict[str, str]) -> None:
+    """Replace the given tables in docs/quality.md."""
+    marked = re.compile(rf"<!-- table: ({'|'.join(rendered)}) -->\n(\|.*\n)*")
+    page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", PAGE.read_text("utf-8"))
+    PAGE.write_text(page, "utf-8")
 
 
 def plot(results: Results, path: Path) -> None:
@@ -278,8 +244,6 @@ def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds
     Setups are run in round-robin order, so that their results are comparable even if the command is interrupted.
     """
     tuned = [baseline_of(setup) for setup in COMPARISONS.values()]
-    tuned += [ablation(setup, **settings) for setup in MERGE_RULES.values() for settings in ({}, RDA)]
-    tuned += [ablation(setup) for rows in ABLATIONS.values() for setup in rows.values()]
     tuned += [*map(ablation, TRAFFIC), ablation(replace(PROSE, settings={"preset": "low-bandwidth"}))]
     fixed = [(with_four_fragments(setup, **one), lr) for setup, lr in STEP_LENGTHS.values() for one in BOOSTS.values()]
     fixed += [(make(setup), MUON_LR) for setup in MUON_ATTEMPTS.values() for make in (with_four_fragments, baseline_of)]
@@ -319,9 +283,7 @@ def main() -> None:
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
     if options.docs:
-        marked = re.compile(r"<!-- table: (\w+) -->\n(\|.*\n)*")
-        page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", PAGE.read_text("utf-8"))
-        PAGE.write_text(page, "utf-8")
+        update_page(rendered)
         plot(results, PAGE.with_suffix(".svg"))
 
 

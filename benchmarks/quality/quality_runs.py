@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import json
+import math
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from quality_tasks import TASKS, Learner, Muon, batches, evaluate
-from quality_variants import VARIANTS
 from torch import Tensor
 
 from hf_diloco.core import messages as ms
 from hf_diloco.core.message_json import to_wire
-from hf_diloco.core.settings import config_from_dict
+from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
+
+_ABSENCE_BEGINS_SECONDS = 150
+_NUM_SHIFTS = 4  # of a learner that is present half of the time
+
+
+class Absence(NamedTuple):
+    """A time in which some learners train without a connection. Steps must take one second."""
+
+    num_intervals: int
+    delays: tuple[float, ...]  # for each absent learner, the seconds by which it returns later than that
 
 
 @dataclass(frozen=True)
@@ -28,20 +38,38 @@ class Setup:
     data_parallel: bool = False
     muon: Muon | None = None
     step_seconds: tuple[float, ...] = ()  # per learner; default: one second each
-    churn: str = ""  # one learner is always down, and its optimizer state is "lost" or "kept"
-    variant: str = ""  # a key of VARIANTS
+    link_seconds: float = 0.1
+    bytes_per_second: float = math.inf
+    jitter: float = 0.0
+    time_scale: float = 1.0  # multiplies the duration of every step and transfer
+    num_part_time: int = 0  # learners that are killed repeatedly, and are down half of the time
+    absence: Absence | None = None  # the run is evaluated as soon as the absent learners have been merged
 
     @property
     def name(self) -> str:
         """The name under which the results of this setup are stored."""
         words = [self.task, f"M={self.num_learners}", "data-parallel" if self.data_parallel else "diloco"]
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
-        words += [self.variant] if self.variant else []
         if self.muon:
             changed = {name: value for name, value in vars(self.muon).items() if value != getattr(Muon, name)}
             words += ["muon", *(f"{name}={value}" for name, value in changed.items())]
         words += [":".join(f"{seconds:g}" for seconds in self.step_seconds)] if self.step_seconds else []
-        return " ".join(words + ([f"churn={self.churn}"] if self.churn else []))
+        for name in ("link_seconds", "bytes_per_second", "jitter", "time_scale", "num_part_time", "absence"):
+            if getattr(self, name) != getattr(Setup, name):
+                words.append(f"{name}={getattr(self, name)}")
+        return " ".join(words)
+
+    @property
+    def speeds(self) -> list[Speed]:
+        return [
+            Speed(
+                step_seconds=seconds * self.time_scale,
+                link_seconds=self.link_seconds * self.time_scale,
+                bytes_per_second=self.bytes_per_second / self.time_scale,
+                jitter=self.jitter,
+            )
+            for seconds in self.step_seconds or [1.0] * self.num_learners
+        ]
 
 
 @dataclass(frozen=True)
@@ -57,6 +85,8 @@ class Result:
     payload_bytes: int
     message_bytes: int
     cpu_seconds: float
+    learners_per_merge: float | None = None
+    best_loss_before: float | None = None  # of the learners' models at the end of an absence
 
 
 class MeteredRun(VirtualRun):
@@ -88,35 +118,52 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     started = time.process_time()
     task = TASKS[setup.task]
     shards = range(setup.num_learners)
-    compiled = task.llama is not None and not setup.data_parallel  # Python overhead dominates small batches
+    config = config_from_dict({"total_steps": task.num_steps, "expected_learners": len(shards), **setup.settings})
+    if not setup.data_parallel:
+        task = replace(task, weight_decay=task.weight_decay * config.weight_decay_factor)
     learners = [
-        Learner(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=setup.muon, compiled=compiled)
+        Learner(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=setup.muon)
         for own in ([shards] if setup.data_parallel else [[shard] for shard in shards])
     ]
-    traffic = (0, 0)
     if setup.data_parallel:
         learners[0].train_alone()
+        measured = {"payload_bytes": 0, "message_bytes": 0}
     else:
-        with VARIANTS[setup.variant]:
-            run = _run_diloco(setup, learners, task.num_steps)
-        learners[0].model.load_state_dict(run.state.tensors(), strict=False)
-        traffic = run.payload_bytes, run.message_bytes
+        measured = _run_diloco(setup, config, learners, seed)
     loss, accuracy = evaluate(task, learners[0].model)
     num_tokens, seconds = sum(learner.num_tokens for learner in learners), round(time.process_time() - started, 1)
-    return Result(setup.name, lr, seed, round(loss, 5), round(accuracy, 5), num_tokens, *traffic, seconds)
+    return Result(setup.name, lr, seed, round(loss, 5), round(accuracy, 5), num_tokens, cpu_seconds=seconds, **measured)
 
 
-def _run_diloco(setup: Setup, learners: list[Learner], num_steps: int) -> MeteredRun:
-    config = config_from_dict({"total_steps": num_steps, "expected_learners": len(learners), **setup.settings})
-    speeds = [Speed(step_seconds=seconds) for seconds in setup.step_seconds or [1.0] * len(learners)]
-    run = MeteredRun(config, learners, speeds)
-    if setup.churn:
-        while not any(learner.num_tokens for learner in learners):  # an earlier crash would postpone the start
-            run.run(until=run.now + 1)
-        down_seconds = num_steps // (2 * len(learners))
-        for turn in range(2 * len(learners)):
-            run.at(run.now + turn * down_seconds, partial(run.crash, turn % len(learners), down_seconds))
-        for learner in learners:
-            learner.keeps_optimizer_state = setup.churn == "kept"
-    run.run()
-    return run
+def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], seed: int) -> dict[str, Any]:
+    """Train, load the global model into the first learner, and return the fields of `Result` that describe the run."""
+    run = MeteredRun(config, learners, setup.speeds, seed=seed)
+    shift_seconds = config.total_steps / (2 * _NUM_SHIFTS)
+    for learner_id in range(setup.num_part_time):
+        for shift in range(_NUM_SHIFTS):
+            run.at((2 * shift + 0.5) * shift_seconds, partial(run.crash, learner_id, shift_seconds))
+    best_loss_before = None
+    if setup.absence:
+        best_loss_before = _run_absence(run, setup.absence, learners)
+    else:
+        run.run()
+    learners[0].model.load_state_dict(run.state.tensors(), strict=False)
+    return {
+        "payload_bytes": run.payload_bytes,
+        "message_bytes": run.message_bytes,
+        "learners_per_merge": round(sum(run.participants.elements()) / run.participants.total(), 2),
+        "best_loss_before": best_loss_before,
+    }
+
+
+def _run_absence(run: VirtualRun, absence: Absence, learners: list[Learner]) -> float:
+    """Run until one interval after the last return, and return the lowest loss of any learner before the first."""
+    interval = run.run_spec.config.sync_every
+    run.run(until=_ABSENCE_BEGINS_SECONDS)
+    ends_at = run.now + absence.num_intervals * interval
+    for learner_id, delay in enumerate(absence.delays):
+        run.cut(learner_id, ends_at + delay - run.now)
+    run.run(until=ends_at)
+    best_loss = min(learner.held_out_loss() for learner in learners)
+    run.run(until=ends_at + max(absence.delays) + interval)
+    return round(best_loss, 5)

@@ -1,8 +1,8 @@
 """Models, datasets and the inner training step of the quality benchmark (see quality.py).
 
-All text comes from the source files of Python's standard library, so no dataset is downloaded. Training follows the
-Trainer's defaults (AdamW without weight decay, gradient norm clipped to 1, linear decay), with a 5 % warm-up and no
-dropout.
+All text comes from the source files of Python's standard library or of installed packages, so no dataset is downloaded.
+Training follows the Trainer's defaults (AdamW, gradient norm clipped to 1, linear decay, and no weight decay unless the
+task sets it), with a 5 % warm-up and no dropout.
 """
 
 from __future__ import annotations
@@ -10,12 +10,14 @@ from __future__ import annotations
 import copy
 import sysconfig
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
+import tokenizers
 import torch
 import transformers
+from small_llama import SmallLlama
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -25,6 +27,8 @@ from hf_diloco.learner.warm_up import warm_up
 SEQUENCE_LENGTH = 32
 GPT2, MINILM = "distilbert/distilgpt2", "sentence-transformers/all-MiniLM-L6-v2"
 PACKAGES = ("asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml")  # the classes
+_NUM_CHARACTERS = 128
+_NUM_HELD_OUT = 40_000  # sequences from the sources of packages
 _CHUNK = 2048  # characters; a chunk is either trained on or held out
 
 Examples = tuple[Tensor, Tensor]  # inputs and targets
@@ -44,9 +48,26 @@ class Task:
     base: str | None = None  # the task whose trained model this one fine-tunes
     files: str = "*.py"  # of the standard library
     classifies: bool = False  # predict which of PACKAGES a snippet comes from, instead of the next token
+    packages: tuple[str, ...] = ()  # read their sources instead of the standard library, which a long run would exhaust
+    vocab_size: int = _NUM_CHARACTERS  # a larger vocabulary is learned from `packages` by byte-pair encoding
+    weight_decay: float = 0.0
 
 
+_SHORT = Task(llama=(2, 64, 192), packages=("torch",), num_steps=500, batch_size=4, num_held_out=2048, first_lr=2e-3)
 TASKS = {
+    "short": _SHORT,
+    "medium": replace(_SHORT, num_steps=1000),
+    "long": replace(_SHORT, num_steps=6000, weight_decay=0.1, first_lr=8e-3),
+    "subword": Task(
+        llama=(3, 128, 512),  # 1.05 M parameters; four learners train on 20 tokens for each
+        packages=("torch", "transformers", "sympy"),
+        vocab_size=1024,
+        num_steps=6000,
+        batch_size=28,
+        weight_decay=0.1,
+        num_held_out=2048,
+        first_lr=4e-3,
+    ),
     "llama-0.1m": Task(llama=(2, 64, 192), num_steps=500, batch_size=4, num_held_out=2048, first_lr=2e-3),
     "large-batch": Task(llama=(2, 64, 192), num_steps=500, batch_size=32, num_held_out=2048, first_lr=4e-3),
     "prose": Task(
@@ -83,7 +104,7 @@ def build_model(task: Task, seed: int) -> nn.Module:
     if task.llama:
         num_layers, hidden_size, mlp_size = task.llama
         config = transformers.LlamaConfig(
-            vocab_size=128,
+            vocab_size=task.vocab_size,
             hidden_size=hidden_size,
             intermediate_size=mlp_size,
             num_hidden_layers=num_layers,
@@ -104,11 +125,12 @@ def build_model(task: Task, seed: int) -> nn.Module:
 
 @cache
 def _trained_model(task: Task) -> nn.Module:
-    learner = Learner(task, batches(task, 0, range(8), 8), seed=0, lr=task.first_lr, muon=None, compiled=False)
+    learner = Learner(task, batches(task, 0, range(8), 8), seed=0, lr=task.first_lr, muon=None)
     learner.train_alone()
     return learner.model
 
 
+@cache
 def _shuffled(length: int, seed: int) -> Tensor:
     return torch.randperm(length, generator=torch.Generator().manual_seed(seed))
 
@@ -127,6 +149,22 @@ def _sequences(pattern: str, pretrained: str | None, num_chunks: int) -> tuple[T
 
 
 @cache
+def _package_sequences(packages: tuple[str, ...], vocab_size: int) -> tuple[Tensor, Tensor]:
+    """Return training and held-out token sequences from the sources of installed packages."""
+    paths = [path for name in packages for path in sorted(Path(sysconfig.get_path("platlib"), name).glob("**/*.py"))]
+    texts = [" ".join(words) for path in paths if (words := path.read_text("ascii", errors="ignore").split())]
+    if vocab_size == _NUM_CHARACTERS:
+        tokens = torch.frombuffer(bytearray(" ".join(texts).encode()), dtype=torch.uint8)
+    else:
+        tokenizer = tokenizers.ByteLevelBPETokenizer()
+        tokenizer.train_from_iterator(texts[::10], vocab_size=vocab_size, show_progress=False)
+        tokens = torch.cat([torch.tensor(tokenizer.encode(text).ids) for text in texts])
+    chunks = tokens.unfold(0, _CHUNK + 1, _CHUNK + 1)
+    rows = chunks[_shuffled(len(chunks), 0)].unfold(1, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH).flatten(0, 1).long()
+    return rows[_NUM_HELD_OUT:], rows[:_NUM_HELD_OUT]
+
+
+@cache
 def _tokenizer(pretrained: str) -> transformers.PreTrainedTokenizerBase:
     return transformers.AutoTokenizer.from_pretrained(pretrained)
 
@@ -135,6 +173,8 @@ def _tokenizer(pretrained: str) -> transformers.PreTrainedTokenizerBase:
 def dataset(task: Task) -> list[Examples]:
     """Return the training and held-out examples."""
     pretrained = task.pretrained
+    if task.packages:
+        return [(part[:, :-1], part[:, 1:]) for part in _package_sequences(task.packages, task.vocab_size)]
     if not task.classifies:
         return [(part[:, :-1], part[:, 1:]) for part in _sequences(task.files, pretrained, 400 if pretrained else 1500)]
     splits = []
@@ -147,12 +187,12 @@ def dataset(task: Task) -> list[Examples]:
 
 
 def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> Iterator[Examples]:
-    """Yield one batch of each given shard per step, so that all methods train on the same examples at each step."""
+    """Return one batch of each given shard per step, so that all methods train on the same examples at each step."""
     inputs, targets = dataset(task)[0]
     size = num_shards * task.batch_size
-    for step in _shuffled(len(inputs), seed).unfold(0, size, size):
-        rows = step.view(num_shards, -1)[list(shards)].flatten()
-        yield inputs[rows], targets[rows]
+    steps = _shuffled(len(inputs), seed).unfold(0, size, size)[: task.num_steps]
+    rows = steps.unflatten(1, (num_shards, -1))[:, list(shards)].flatten(1)
+    return zip(inputs[rows], targets[rows], strict=True)
 
 
 @torch.no_grad()
@@ -207,21 +247,20 @@ class Float32Muon(torch.optim.Optimizer):
 class Learner:
     """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_run.Model`."""
 
-    def __init__(
-        self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: Muon | None, compiled: bool
-    ) -> None:
+    def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: Muon | None) -> None:
         self.model = build_model(task, seed)
         self.weights = {name: weight for name, weight in self.model.named_parameters() if weight.requires_grad}
         self.shapes = {name: tuple(weight.shape) for name, weight in self.weights.items()}
         self.num_tokens = 0
-        self.keeps_optimizer_state = False  # when it crashes
         self._task = task
         self._data = data
         self._lr = lr
-        self._loss = torch.compile(_loss, dynamic=False) if compiled else _loss
+        self._llama = SmallLlama(self.model) if task.llama and not muon else None
         hidden = {name for name, shape in self.shapes.items() if muon and len(shape) == 2 and ".layers." in name}
         others = [weight for name, weight in self.weights.items() if name not in hidden]
-        self._optimizers: list[torch.optim.Optimizer] = [torch.optim.AdamW(others, weight_decay=0.0, fused=True)]
+        self._optimizers: list[torch.optim.Optimizer] = [
+            torch.optim.AdamW(others, weight_decay=task.weight_decay, fused=True)
+        ]
         if muon:
             self._optimizers.append(Float32Muon([self.weights[name] for name in sorted(hidden)], muon))
 
@@ -238,19 +277,30 @@ class Learner:
 
     def end_step(self) -> int:
         inputs, targets = next(self._data)
-        self._loss(self.model, inputs, targets).backward()
-        nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
-        for optimizer in self._optimizers:
-            optimizer.step()
-            optimizer.zero_grad()
+        if self._llama:
+            self._llama.loss(inputs, targets, backward=True)
+            self._llama.adamw_step(self._optimizers[0].param_groups[0]["lr"], self._task.weight_decay)
+        else:
+            _loss(self.model, inputs, targets).backward()
+            nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
+            for optimizer in self._optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
         self.num_tokens += inputs.numel()
         return inputs.numel()
 
+    def held_out_loss(self) -> float:
+        """Return the loss of :func:`evaluate`, but faster. The model must be a Llama language model."""
+        inputs, targets = dataset(self._task)[1]
+        rows = _shuffled(len(inputs), 0)[: self._task.num_held_out]
+        return self._llama.loss(inputs[rows], targets[rows])
+
     def forget(self) -> None:
-        if not self.keeps_optimizer_state:
-            for optimizer in self._optimizers:
-                optimizer.state.clear()
-                warm_up(optimizer)
+        if self._llama:
+            self._llama.reset_optimizer()
+        for optimizer in self._optimizers:
+            optimizer.state.clear()
+            warm_up(optimizer)
 
     def _views(self, fragment: Fragment) -> list[Tensor]:
         return [self.weights[part.name].data[part.first_row : part.last_row].view(-1) for part in fragment.slices]

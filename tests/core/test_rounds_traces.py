@@ -367,3 +367,10 @@ def test_restarted_syncer_finishes_if_all_learners_left():
         world.run_until(world.now + 0.001)
     world.kill_syncer(5.0)  # their goodbye messages are lost
     world.run(100)
+
+
+def test_leaving_learner_does_not_wait_for_the_long_steps_of_its_peers():
+    world = make_world([Speed(step_seconds=seconds) for seconds in (35, 40, 49)], total_steps=12, sync_every=4)
+    world.at(246.0, lambda: world.drain_and_leave(2))
+    world.run_until(246.1)
+    assert left_at(world, 2) <= 250.0  # the next step of a peer ends at 280 s

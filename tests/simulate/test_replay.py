@@ -142,6 +142,23 @@ def test_replay_reproduces_a_syncer_restart(tmp_path, changed):
     assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 
 
+def test_replay_reproduces_the_return_of_a_diverged_learner(tmp_path):
+    world, model = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4), make_model()
+
+    def heal():
+        wait_until(lambda: len({line["fragment_index"] for line in world.tape("round")}) == 2, "merges without it")
+        world.hub.heal(1)
+
+    for learner_id, at in enumerate([{}, {1: lambda: world.hub.cut(1), 36: heal}]):
+        live = {"steps": STEPS, "model": copy.deepcopy(model), "at": at}
+        world.start(lambda learner_id=learner_id, live=live: train(world, learner_id, **live))
+    world.join()
+    assert any(line.get("keeps_local") for line in world.tape("applied"))
+    assert any(0 < line["shares"][2] < 1 for line in world.tape("round"))
+    _, threads = replay(read_tape(world.directory.tape))
+    assert torch.equal(parameters(threads.models[1]), parameters(world.models[1]))
+
+
 def changed(tape, kind, number=0):
     """Copy the tape, and return the copy and one of its events for the test to modify."""
     tape = copy.deepcopy(tape)

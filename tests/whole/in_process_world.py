@@ -86,6 +86,7 @@ class World:
         steps_from_epochs: bool = False,
         num_shards: int | None = 4,
         resumed_at: int = 0,
+        optimizer: torch.optim.Optimizer | None = None,
     ) -> Leader:
         model = model if model is not None else make_model()
         self.models[learner_id] = model
@@ -99,6 +100,7 @@ class World:
             num_shards=num_shards,
             resumed_at=resumed_at,
             link=link,
+            optimizer=optimizer,
         )
 
     def tape(self, kind: str) -> list[dict[str, Any]]:

@@ -262,6 +262,7 @@ class Welcome:
     legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
     run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
     ancestry: Ancestry = field(default_factory=Ancestry)
+    weight_decay_factor: float = 1.0  # see learner/weight_decay.py
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -246,7 +246,7 @@ class OpenRounds(dict[int, OpenRound]):
             num_asked=len(round.asked_at),
             quorum_seconds=quorum_at - round.opened_at,
             grace_seconds=now - quorum_at,
-            shares=self._shares.of_merge(round.updates, round.outer_step, now),
+            shares=self._shares.of_merge(round.updates, now),
         )
         return [*actions, merge]
 

@@ -50,6 +50,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "outer_lr": 0.7,
         "outer_momentum": 0.9,
         "outer_boost": 0.0,
+        "weight_decay_exponent": 0.0,
     },
 }
 MAX_SYNCER_SHARDS = 512
@@ -114,12 +115,12 @@ class SyncerConfig:
     outer_lr: float = _setting(_DefaultRate(1.0), "Learning rate of the outer optimizer (SGD).")
     outer_momentum: float | None = _setting(
         None,
-        "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for a merge of M learners, which "
+        "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
         "changes the direction of the outer step but not its length.",
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
-        "Multiply the outer step of a merge of M learners by 1 + outer_boost * (1 - 1/sqrt(M)), or by 1 + "
+        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)), or by 1 + "
         "outer_boost for a classifier with merge=auto and M > 1. If outer_lr or outer_momentum is given, the "
         "default is 0.",
     )
@@ -183,6 +184,11 @@ class SyncerConfig:
         "Number of syncer processes that divide the fragments, and with them memory, disk and traffic. Shard 0 is the "
         "coordinator. `hf-diloco launch` starts the others; with `hf-diloco syncer`, run `hf-diloco shard` for each.",
     )
+    weight_decay_exponent: float = _setting(
+        _DefaultRate(0.5),
+        "Divide the weight decay of AdamW by expected_learners to this power. With 0.5, it regularizes about as much "
+        "as in data-parallel training on the combined batch. If outer_lr or outer_momentum is given, the default is 0.",
+    )
 
     def __post_init__(self) -> None:
         self._resolve_defaults()
@@ -200,6 +206,7 @@ class SyncerConfig:
         require(self, "outer_lr", 0 < self.outer_lr < math.inf, "above 0, and finite")
         require(self, "outer_momentum", 0 <= (self.outer_momentum or 0) < 1, "at least 0 and below 1")
         require(self, "outer_boost", 0 <= self.outer_boost < math.inf, "at least 0, and finite")
+        require(self, "weight_decay_exponent", 0 <= self.weight_decay_exponent <= 1, "between 0 and 1")
         require(self, "merge", self.merge in MERGE_RULES, "one of " + ", ".join(MERGE_RULES))
         require(self, "on_arrival", self.on_arrival in ("carry", "overwrite"), "carry or overwrite")
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
@@ -235,6 +242,11 @@ class SyncerConfig:
         for name, value in with_implied_settings(given).items():
             object.__setattr__(self, name, value)
 
+    @property
+    def weight_decay_factor(self) -> float:
+        """The factor by which learners multiply their weight decay."""
+        return math.pow(self.expected_learners, -self.weight_decay_exponent)
+
     @classmethod
     def paper(cls, **settings: Any) -> SyncerConfig:
         """Return a config with the paper's settings, except that RDA is row-wise (unlike ``preset="paper"``)."""
@@ -244,7 +256,7 @@ class SyncerConfig:
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """Fill in the settings that are implied by the explicit ones in ``given``.
 
-    A preset supplies its values, and configuring the outer optimizer selects "rda" and no boost.
+    A preset supplies its values, and configuring the outer optimizer selects "rda", no boost and unscaled decay.
 
     Raises:
         ConfigError: The preset is unknown.
@@ -255,7 +267,7 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     implied = dict(PRESETS[preset]) if preset else {}
     if given.keys() & {"outer_lr", "outer_momentum"}:  # true of every stored run, even one without outer_boost
         implied.setdefault("merge", "rda")
-        implied["outer_boost"] = 0.0
+        implied["outer_boost"] = implied["weight_decay_exponent"] = 0.0
     return {**implied, **given}
 
 

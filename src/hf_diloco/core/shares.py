@@ -31,27 +31,30 @@ class WorkShares:
         self._members = members
         self._initial = list(initial)
 
-    def of_merge(self, updates: Mapping[int, Update], outer_step: int, now: float) -> Shares | None:
+    def of_merge(self, updates: Mapping[int, Update], now: float) -> Shares | None:
         """Return the shares of a merge, given its updates by learner. ``None`` selects the paper's rule."""
         if self._config.on_arrival == "overwrite":
             return None
         increments = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is None}
-        rates = self._token_rates(updates, now)
         diverged_share = self._diverged_share(updates)
-        share = math.fsum(rates[learner_id] for learner_id in increments) / math.fsum(rates.values())
+        if not increments:
+            return Shares(len(updates), 0.0, diverged_share)
+        rates = self._token_rates(updates, now)
+        share = _share_of_step(increments, rates)
         # RDA keeps the length of one update. Parts that are mostly independent add up to it by their squares.
         step_scale = share if self._config.merge == "average" else math.sqrt(share)
         return Shares(len(rates), step_scale * (1 - diverged_share), diverged_share)
 
     def _token_rates(self, updates: Mapping[int, Update], now: float) -> dict[int, float]:
-        """Return the tokens per second of each learner that is in this merge or is working toward another one."""
+        """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
         rates = {
             member.learner_id: member.tokens / member.steps / member.step_seconds
             for member in self._members.present
-            if member.steps and not member.out_of_data
+            if member.steps and not member.out_of_data and member.learner_id not in updates
         }
         for learner_id, update in updates.items():
-            rates[learner_id] = update.tokens / update.steps / self._members[learner_id].step_seconds
+            if update.diverged_at is None:
+                rates[learner_id] = update.tokens / update.steps / self._members[learner_id].step_seconds
         # After a restart of the syncer, the learners that have yet to reconnect have been training too.
         unheard = [
             learner_id for learner_id in self._members.may_return(now) if not self._members[learner_id].incarnation
@@ -75,3 +78,15 @@ class WorkShares:
         num_uncounted_steps = max(self._initial[index].outer_step - update.diverged_at, 0)
         num_others = sum(not other.left for other in self._members.values() if other is not member)
         return counted + num_uncounted_steps * num_others * update.tokens / update.steps
+
+
+def _share_of_step(increments: Mapping[int, Update], rates: Mapping[int, float]) -> float:
+    """Return the part of an outer step that these updates have earned, given every working learner's token rate.
+
+    Each inner step earns its learner's share of the total rate. The merged update is as long as the mean of the updates
+    by tokens, in which a late one would otherwise count twice: by its length and by its weight.
+    """
+    earned_steps = math.fsum(rates[learner_id] * update.steps for learner_id, update in increments.items())
+    num_tokens = sum(update.tokens for update in increments.values())
+    mean_steps = sum(update.tokens * update.steps for update in increments.values()) / num_tokens
+    return min(earned_steps / (math.fsum(rates.values()) * mean_steps), 1.0)

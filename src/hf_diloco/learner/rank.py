@@ -23,6 +23,7 @@ from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.agreement import Control, Plan, Ranks
 from hf_diloco.learner.warm_up import has_optimizer_state, warm_up
+from hf_diloco.learner.weight_decay import scale_weight_decay
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.model.stash import Stash
@@ -58,6 +59,7 @@ class Rank(ABC):
         self._constants_digest = parameters.constants_digest()
         check_masters(parameters.trainable.values(), optimizer)
         self._optimizer = optimizer
+        self._end_decay_scaling: Callable[[], None] = lambda: None
         self._fragments: Sequence[Fragment] = ()
         self._welcome: ms.Welcome | None = None
         self._save_checked_at = 0  # global step
@@ -153,6 +155,7 @@ class Rank(ABC):
 
     def close(self) -> None:
         """Disconnect without notifying the syncer, which treats this as a lost connection. Safe to call repeatedly."""
+        self._end_decay_scaling()
         self._ranks.close()
 
     def _begin_midway(self) -> None:
@@ -201,6 +204,8 @@ class Rank(ABC):
             self._welcome, self._fragments = self._on_welcome()
             if is_first and self._welcome.legacy_digest:
                 self._check_legacy_digest(self._welcome.legacy_digest)
+            if is_first:
+                self._end_decay_scaling = scale_weight_decay(self._optimizer, self._welcome.weight_decay_factor)
             self.clock.total_steps = self._welcome.total_steps
             self._ranks.expect(
                 [fragment.num_parameters for fragment in self._fragments],

@@ -100,6 +100,7 @@ class RunSpec:
             expected_learners=config.expected_learners,
             start_timeout_seconds=config.start_timeout_seconds,
             local_mix=config.local_mix,
+            weight_decay_factor=config.weight_decay_factor,
             save_every=config.save_every,
             data=plan,
             syncer_shards=config.syncer_shards,

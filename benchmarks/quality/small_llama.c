@@ -1,0 +1,239 @@
+// The loss and gradient of a small LlamaForCausalLM. See small_llama.py, which defines LAYERS, HIDDEN, MLP and VOCAB.
+//
+// A sequence has 32 tokens and an attention head has 32 features. Activations are stored as one row per feature, so that
+// every inner loop runs over the tokens. All functions named *_backward add to the gradients that they are given.
+
+#include <math.h>
+#include <stdint.h>
+#include <string.h>
+
+#define TOKENS 32
+#define HEAD 32
+#define EACH(index, count) for (int index = 0; index < (count); index++)
+
+typedef float Row[TOKENS];
+typedef float Lanes __attribute__((vector_size(32), aligned(4), may_alias));
+
+// The fields are in the order of `model.parameters()`.
+typedef struct {
+    float query_key_value[3 * HIDDEN * HIDDEN], output[HIDDEN * HIDDEN];
+    float gate_up[2 * MLP * HIDDEN], down[HIDDEN * MLP];
+    float attention_norm[HIDDEN], mlp_norm[HIDDEN];
+} Layer;
+
+typedef struct {
+    float embedding[VOCAB][HIDDEN];
+    Layer layers[LAYERS];
+    float norm[HIDDEN], head[VOCAB * HIDDEN];
+} Model;
+
+typedef struct {
+    Row scale, unit[HIDDEN], output[HIDDEN];
+} Norm;
+
+typedef struct {
+    Norm attention_norm, mlp_norm;
+    Row query_key_value[3 * HIDDEN], attention[HIDDEN], attended[HIDDEN];
+    Row gate_up[2 * MLP], sigmoid[MLP], gated[MLP];
+} Activations;
+
+static Row cosines[HEAD / 2], sines[HEAD / 2];
+
+__attribute__((constructor)) static void compute_rotary_angles(void) {
+    EACH(pair, HEAD / 2) EACH(t, TOKENS) {
+        double angle = t * pow(10000, -2.0 * pair / HEAD);
+        cosines[pair][t] = cos(angle);
+        sines[pair][t] = sin(angle);
+    }
+}
+
+// out += left @ right, in tiles of 4 x 16. `left` has the given strides, and the others are contiguous.
+static inline void multiply(float *out, const float *left, int row_stride, int inner_stride, const float *right,
+                            int num_rows, int num_inner, int num_columns) {
+    for (int row = 0; row < num_rows; row += 4) {
+        for (int column = 0; column < num_columns; column += 16) {
+            Lanes sums[4][2] = {0};
+#pragma GCC unroll 4
+            EACH(inner, num_inner) {
+                const Lanes *line = (const Lanes *)(right + inner * num_columns + column);
+                EACH(i, 4) EACH(j, 2) sums[i][j] += left[(row + i) * row_stride + inner * inner_stride] * line[j];
+            }
+            EACH(i, 4) EACH(j, 2) ((Lanes *)(out + (row + i) * num_columns + column))[j] += sums[i][j];
+        }
+    }
+}
+
+static void add_linear(Row *y, const float *weight, Row *x, int num_out, int num_in) {
+    multiply(*y, weight, num_in, 1, *x, num_out, num_in, TOKENS);
+}
+
+static void add_transposed_linear(Row *x, const float *weight, Row *y, int num_out, int num_in) {
+    multiply(*x, weight, 1, num_in, *y, num_in, num_out, TOKENS);
+}
+
+static void add_outer_product(float *weight, Row *y, Row *x, int num_out, int num_in) {
+    _Alignas(64) float transposed[TOKENS * num_in];
+    EACH(t, TOKENS) EACH(i, num_in) transposed[t * num_in + i] = x[i][t];
+    multiply(weight, *y, TOKENS, 1, transposed, num_out, TOKENS, num_in);
+}
+
+static void linear_backward(Row *d_x, float *d_weight, Row *d_y, const float *weight, Row *x, int num_out, int num_in) {
+    add_transposed_linear(d_x, weight, d_y, num_out, num_in);
+    add_outer_product(d_weight, d_y, x, num_out, num_in);
+}
+
+static void normalize(Norm *restrict norm, const float *weight, Row *x) {
+    Row squares = {0};
+    EACH(i, HIDDEN) EACH(t, TOKENS) squares[t] += x[i][t] * x[i][t];
+    EACH(t, TOKENS) norm->scale[t] = 1 / sqrtf(squares[t] / HIDDEN + 1e-6f);
+    EACH(i, HIDDEN) EACH(t, TOKENS) {
+        norm->unit[i][t] = x[i][t] * norm->scale[t];
+        norm->output[i][t] = norm->unit[i][t] * weight[i];
+    }
+}
+
+static void normalize_backward(Row *restrict d_x, float *restrict d_weight, Row *d_y, const float *weight, Norm *norm) {
+    Row radial = {0};
+    EACH(i, HIDDEN) EACH(t, TOKENS) {
+        d_weight[i] += d_y[i][t] * norm->unit[i][t];
+        radial[t] += d_y[i][t] * norm->output[i][t] / HIDDEN;
+    }
+    EACH(i, HIDDEN) EACH(t, TOKENS) d_x[i][t] += (d_y[i][t] * weight[i] - norm->unit[i][t] * radial[t]) * norm->scale[t];
+}
+
+static void softmax(Row *x, int num_rows) {
+    Row largest, sum = {0};
+    memcpy(largest, x[0], sizeof largest);
+    EACH(i, num_rows) EACH(t, TOKENS) largest[t] = fmaxf(largest[t], x[i][t]);
+    EACH(i, num_rows) EACH(t, TOKENS) {
+        x[i][t] = expf(fmaxf(x[i][t] - largest[t], -40));  // the bound avoids denormal numbers, which are slow
+        sum[t] += x[i][t];
+    }
+    EACH(i, num_rows) EACH(t, TOKENS) x[i][t] /= sum[t];
+}
+
+// Apply the rotary embedding to all queries and keys, or with a direction of -1 to their gradients.
+static void rotate(Row *query_key, float direction) {
+    for (Row *head = query_key; head < query_key + 2 * HIDDEN; head += HEAD) {
+        EACH(pair, HEAD / 2) EACH(t, TOKENS) {
+            float first = head[pair][t], second = head[pair + HEAD / 2][t], sine = direction * sines[pair][t];
+            head[pair][t] = first * cosines[pair][t] - second * sine;
+            head[pair + HEAD / 2][t] = second * cosines[pair][t] + first * sine;
+        }
+    }
+}
+
+static void attention_forward(Row *x, const Layer *layer, Activations *saved) {
+    normalize(&saved->attention_norm, layer->attention_norm, x);
+    add_linear(saved->query_key_value, layer->query_key_value, saved->attention_norm.output, 3 * HIDDEN, HIDDEN);
+    rotate(saved->query_key_value, 1);
+    for (int head = 0; head < HIDDEN; head += HEAD) {
+        Row *query = saved->query_key_value + head, *key = query + HIDDEN, *value = key + HIDDEN;
+        Row *scores = saved->attention + head;
+        add_transposed_linear(scores, *key, query, HEAD, TOKENS);
+        EACH(source, TOKENS) EACH(t, TOKENS) scores[source][t] = source <= t ? scores[source][t] / sqrtf(HEAD) : -1e30f;
+        softmax(scores, TOKENS);
+        add_linear(saved->attended + head, *value, scores, HEAD, TOKENS);
+    }
+    add_linear(x, layer->output, saved->attended, HIDDEN, HIDDEN);
+}
+
+static void attention_backward(Row *d_x, Layer *d_layer, const Layer *layer, Activations *saved) {
+    _Alignas(64) Row d_attended[HIDDEN] = {0}, d_query_key_value[3 * HIDDEN] = {0}, d_normed[HIDDEN] = {0};
+    linear_backward(d_attended, d_layer->output, d_x, layer->output, saved->attended, HIDDEN, HIDDEN);
+    for (int head = 0; head < HIDDEN; head += HEAD) {
+        Row *query = saved->query_key_value + head, *key = query + HIDDEN, *value = key + HIDDEN;
+        Row *d_query = d_query_key_value + head, *d_key = d_query + HIDDEN, *d_value = d_key + HIDDEN;
+        Row *attention = saved->attention + head;
+        _Alignas(64) Row d_scores[TOKENS] = {0}, mean = {0};
+        linear_backward(d_scores, *d_value, d_attended + head, *value, attention, HEAD, TOKENS);
+        EACH(source, TOKENS) EACH(t, TOKENS) mean[t] += d_scores[source][t] * attention[source][t];
+        EACH(source, TOKENS) EACH(t, TOKENS) {
+            d_scores[source][t] = (d_scores[source][t] - mean[t]) * attention[source][t] / sqrtf(HEAD);
+        }
+        add_linear(d_query, *key, d_scores, HEAD, TOKENS);
+        add_outer_product(*d_key, query, d_scores, HEAD, TOKENS);
+    }
+    rotate(d_query_key_value, -1);
+    linear_backward(d_normed, d_layer->query_key_value, d_query_key_value, layer->query_key_value,
+                    saved->attention_norm.output, 3 * HIDDEN, HIDDEN);
+    normalize_backward(d_x, d_layer->attention_norm, d_normed, layer->attention_norm, &saved->attention_norm);
+}
+
+static void mlp_forward(Row *x, const Layer *layer, Activations *saved) {
+    normalize(&saved->mlp_norm, layer->mlp_norm, x);
+    add_linear(saved->gate_up, layer->gate_up, saved->mlp_norm.output, 2 * MLP, HIDDEN);
+    EACH(i, MLP) EACH(t, TOKENS) {
+        float gate = saved->gate_up[i][t], up = saved->gate_up[MLP + i][t];
+        saved->sigmoid[i][t] = 1 / (1 + expf(fminf(-gate, 40)));
+        saved->gated[i][t] = gate * saved->sigmoid[i][t] * up;
+    }
+    add_linear(x, layer->down, saved->gated, HIDDEN, MLP);
+}
+
+static void mlp_backward(Row *d_x, Layer *d_layer, const Layer *layer, Activations *saved) {
+    _Alignas(64) Row d_gated[MLP] = {0}, d_gate_up[2 * MLP], d_normed[HIDDEN] = {0};
+    linear_backward(d_gated, d_layer->down, d_x, layer->down, saved->gated, HIDDEN, MLP);
+    EACH(i, MLP) EACH(t, TOKENS) {
+        float gate = saved->gate_up[i][t], up = saved->gate_up[MLP + i][t], sigmoid = saved->sigmoid[i][t];
+        d_gate_up[i][t] = d_gated[i][t] * up * sigmoid * (1 + gate * (1 - sigmoid));
+        d_gate_up[MLP + i][t] = d_gated[i][t] * gate * sigmoid;
+    }
+    linear_backward(d_normed, d_layer->gate_up, d_gate_up, layer->gate_up, saved->mlp_norm.output, 2 * MLP, HIDDEN);
+    normalize_backward(d_x, d_layer->mlp_norm, d_normed, layer->mlp_norm, &saved->mlp_norm);
+}
+
+// Return the summed loss of one sequence. Unless `d_model` is null, add `scale` times its gradient to it.
+static float sequence_loss(Model *d_model, const Model *model, const int64_t *inputs, const int64_t *targets, float scale) {
+    _Alignas(64) Activations saved[LAYERS] = {0};
+    _Alignas(64) Row x[HIDDEN], predicted[VOCAB] = {0}, d_normed[HIDDEN] = {0}, d_x[HIDDEN] = {0};
+    _Alignas(64) Norm norm;
+    EACH(t, TOKENS) EACH(i, HIDDEN) x[i][t] = model->embedding[inputs[t]][i];
+    EACH(index, LAYERS) {
+        attention_forward(x, &model->layers[index], &saved[index]);
+        mlp_forward(x, &model->layers[index], &saved[index]);
+    }
+    normalize(&norm, model->norm, x);
+    add_linear(predicted, model->head, norm.output, VOCAB, HIDDEN);
+    softmax(predicted, VOCAB);
+    float loss = 0;
+    EACH(t, TOKENS) loss -= logf(predicted[targets[t]][t]);
+    if (!d_model) return loss;
+
+    Row *d_logits = predicted;
+    EACH(t, TOKENS) d_logits[targets[t]][t] -= 1;
+    EACH(i, VOCAB) EACH(t, TOKENS) d_logits[i][t] *= scale;
+    linear_backward(d_normed, d_model->head, d_logits, model->head, norm.output, VOCAB, HIDDEN);
+    normalize_backward(d_x, d_model->norm, d_normed, model->norm, &norm);
+    for (int index = LAYERS - 1; index >= 0; index--) {
+        mlp_backward(d_x, &d_model->layers[index], &model->layers[index], &saved[index]);
+        attention_backward(d_x, &d_model->layers[index], &model->layers[index], &saved[index]);
+    }
+    EACH(t, TOKENS) EACH(i, HIDDEN) d_model->embedding[inputs[t]][i] += d_x[i][t];
+    return loss;
+}
+
+// Return the mean loss of a batch. Unless `d_model` is null, overwrite it with the gradient.
+double batch_loss(Model *d_model, const Model *model, const int64_t *inputs, const int64_t *targets, int num_sequences) {
+    float scale = 1.0f / (num_sequences * TOKENS);
+    double loss = 0;
+    if (d_model) memset(d_model, 0, sizeof *d_model);
+    EACH(row, num_sequences) loss += sequence_loss(d_model, model, inputs + row * TOKENS, targets + row * TOKENS, scale);
+    return loss * scale;
+}
+
+// Clip the gradient's norm to 1, and take step number `step` of AdamW with PyTorch's default betas and epsilon.
+void adamw(float *restrict weights, const float *restrict gradient, float *restrict mean, float *restrict variance,
+           int step, float lr, float weight_decay) {
+    const int size = sizeof(Model) / sizeof(float);
+    float squares = 0;
+    EACH(i, size) squares += gradient[i] * gradient[i];
+    float clip = 1 / fmaxf(sqrtf(squares), 1);
+    float rate = lr / (1 - pow(0.9, step)), correction = 1 / sqrt(1 - pow(0.999, step));
+    EACH(i, size) {
+        float clipped = clip * gradient[i];
+        mean[i] += 0.1f * (clipped - mean[i]);
+        variance[i] += 0.001f * (clipped * clipped - variance[i]);
+        weights[i] -= lr * weight_decay * weights[i] + rate * mean[i] / (sqrtf(variance[i]) * correction + 1e-8f);
+    }
+}

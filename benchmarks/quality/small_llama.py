@@ -1,0 +1,79 @@
+"""Trains the quality benchmarks' Llamas in C, because PyTorch's overhead dominates at their size.
+
+The model remains a Transformers model, and tests/test_quality_benchmark.py compares its training with PyTorch's.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import subprocess
+import tempfile
+from functools import cache
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from hf_diloco.learner.warm_up import MOST_STEPS
+
+
+@cache
+def _compile(**sizes: int) -> ctypes.CDLL:
+    definitions = [f"-D{name}={size}" for name, size in sizes.items()]
+    source = Path(__file__).resolve().with_suffix(".c")
+    with tempfile.TemporaryDirectory() as directory:
+        options = ["-O3", "-march=native", "-ffast-math", "-mrecip=none", "-fPIC", *definitions]
+        subprocess.run(["gcc", *options, "-c", source, "-o", "llama.o"], cwd=directory, check=True)
+        # Linking with -ffast-math would change how the whole process treats denormal numbers.
+        subprocess.run(["gcc", "-shared", "llama.o", "-lm", "-o", "llama.so"], cwd=directory, check=True)
+        library = ctypes.CDLL(f"{directory}/llama.so")
+    library.batch_loss.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int]
+    library.batch_loss.restype = ctypes.c_double
+    library.adamw.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int, ctypes.c_float, ctypes.c_float]
+    return library
+
+
+class SmallLlama:
+    """Turns the parameters of a ``LlamaForCausalLM`` and their gradients into views of ``flat`` and ``flat.grad``."""
+
+    def __init__(self, model: nn.Module) -> None:
+        config = model.config
+        self._library = _compile(
+            LAYERS=config.num_hidden_layers,
+            HIDDEN=config.hidden_size,
+            MLP=config.intermediate_size,
+            VOCAB=config.vocab_size,
+        )
+        weights = list(model.parameters())
+        self.flat = nn.utils.parameters_to_vector(weights).detach()
+        self.flat.grad = torch.zeros_like(self.flat)
+        sizes = [weight.numel() for weight in weights]
+        for weight, value, gradient in zip(weights, self.flat.split(sizes), self.flat.grad.split(sizes), strict=True):
+            weight.data = value.view_as(weight)
+            weight.grad = gradient.view_as(weight)
+        self._moments = torch.zeros_like(self.flat), torch.zeros_like(self.flat)
+        self._num_steps = 0
+        self._num_warm_up_steps = 1
+
+    def loss(self, inputs: Tensor, targets: Tensor, *, backward: bool = False) -> float:
+        """Return the mean loss of int64 tokens of shape (sequences, 32). ``backward`` also overwrites the gradients."""
+        assert inputs.shape == targets.shape == (len(inputs), 32)
+        inputs, targets = inputs.contiguous(), targets.contiguous()
+        gradient = self.flat.grad.data_ptr() if backward else None
+        return self._library.batch_loss(
+            gradient, self.flat.data_ptr(), inputs.data_ptr(), targets.data_ptr(), len(inputs)
+        )
+
+    def adamw_step(self, lr: float, weight_decay: float) -> None:
+        """Clip the gradient and update the parameters."""
+        self._num_steps += 1
+        lr *= min(self._num_steps / self._num_warm_up_steps, 1.0)
+        pointers = [tensor.data_ptr() for tensor in (self.flat, self.flat.grad, *self._moments)]
+        self._library.adamw(*pointers, self._num_steps, lr, weight_decay)
+
+    def reset_optimizer(self) -> None:
+        """Discard AdamW's state, and warm up the learning rate as a restarted learner does."""
+        for moment in self._moments:
+            moment.zero_()
+        self._num_steps = 0
+        self._num_warm_up_steps = MOST_STEPS

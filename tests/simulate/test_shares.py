@@ -1,0 +1,125 @@
+"""Tests that an update counts by its share of the work, whichever round it falls into."""
+
+import itertools
+
+import pytest
+import torch
+
+from hf_diloco import SyncerConfig
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+
+pytestmark = pytest.mark.fast
+
+PLAIN = {"merge": "average", "outer_momentum": 0.0, "sync_every": 8}
+
+
+class Walker:
+    """A model of one fragment, in which each step adds ``stride`` to every parameter."""
+
+    shapes = {"bias": (2,)}  # noqa: RUF012
+
+    def __init__(self, stride=1.0, num_tokens=10):
+        self.value = torch.zeros(2)
+        self.highest = 0.0
+        self._stride, self._num_tokens = stride, num_tokens
+
+    def begin_step(self, global_step):
+        self.highest = max(self.highest, float(self.value[0]))
+
+    def end_step(self):
+        self.value += self._stride
+        return self._num_tokens
+
+    def read(self, fragment):
+        return self.value.clone()
+
+    def add_(self, fragment, correction):
+        self.value += correction
+
+    def write_(self, fragment, value):
+        self.value = value.clone()
+
+
+def start(models, speeds=None, total_steps=100, **settings):
+    """Return a run, and the list that receives its merges."""
+    config = SyncerConfig(total_steps=total_steps, wire_format="fp32", expected_learners=len(models), **settings)
+    merges = []
+
+    def record(kind, **fields):
+        if kind == "round":
+            merges.append(fields)
+
+    return VirtualRun(config, models, speeds or [Speed()] * len(models), record), merges
+
+
+def final_value(run):
+    run.run()
+    return float(run.state.published[0][0])
+
+
+@pytest.mark.parametrize(("on_arrival", "weights"), [("carry", 4), ("overwrite", 16)])
+def test_learners_count_by_their_tokens_except_under_the_papers_rule(on_arrival, weights):
+    run, merges = start([Walker(num_tokens=40), Walker()], total_steps=20, on_arrival=on_arrival, **PLAIN)
+    run.run()
+    large, small = merges[0]["participants"]
+    assert large["weight"] / small["weight"] == weights
+    assert (merges[0].get("shares") is None) == (on_arrival == "overwrite")
+
+
+def test_partial_merges_add_up_to_joint_ones():
+    speeds = [Speed(jitter=0.3)] * 2
+    joint, _ = start([Walker(1.0), Walker(2.0)], speeds, total_steps=30, **PLAIN)
+    partial, _ = start([Walker(1.0), Walker(2.0)], speeds, total_steps=30, max_grace_seconds=0, **PLAIN)
+    assert final_value(partial) == pytest.approx(final_value(joint), rel=0.1)
+    assert partial.participants[1] >= 3
+
+
+def test_lone_update_keeps_the_momentum_and_takes_a_part_of_the_step():
+    run, merges = start([Walker() for _ in range(4)], sync_every=8, max_grace_seconds=0)
+    run.run(until=20)
+    assert [tuple(merge["shares"]) for merge in merges] == [pytest.approx((4, 0.5, 0))] * 2
+    assert "momentum" in run.state.live_tensors(0)
+
+
+@pytest.mark.parametrize("returns", [*itertools.permutations([104, 106, 108]), (104, 104, 104)])
+def test_outage_ends_in_the_mean_of_the_models_in_any_order_of_return(returns):
+    run, _ = start([Walker(1.0, 30), Walker(1.5), Walker(2.0)], link_timeout_seconds=200)
+    run.run(until=1.5)  # before the first merge
+    for learner_id, seconds in enumerate(returns):
+        run.cut(learner_id, seconds)
+    assert final_value(run) == pytest.approx(100 * (3 * 1.0 + 1.5 + 2.0) / 5)
+
+
+@pytest.mark.parametrize("absences", [[70], [60, 70], [50, 60, 70]])
+def test_progress_during_an_absence_is_not_applied_twice(absences):
+    models = [Walker() for _ in range(3)]
+    run, merges = start(models, sync_every=8, outer_boost=0)
+    run.run(until=12)
+    for learner_id, seconds in enumerate(absences):
+        run.cut(learner_id, seconds)
+    assert final_value(run) == pytest.approx(100, abs=1)
+    assert max(model.highest for model in models) <= 101
+    assert sum(one["steps"] for merge in merges for one in merge["participants"]) == 300
+
+
+def test_slow_link_is_not_mistaken_for_an_absence():
+    run, merges = start([Walker(), Walker()], [Speed(link_seconds=12)] * 2, total_steps=400, sync_every=8)
+    run.run()
+    assert len(merges) > 6
+    assert not any(merge["shares"][2] for merge in merges[2:])
+
+
+def test_slow_learner_does_not_delay_the_early_merges():
+    alone, _ = start([Walker()])
+    both, merges = start([Walker(), Walker()], [Speed(), Speed(step_seconds=8.3)])
+    for run in (alone, both):
+        run.run()
+    assert both.participants.total() >= 0.75 * alone.participants.total()
+    assert sum(one["steps"] for merge in merges for one in merge["participants"] if one["learner_id"]) >= 12
+
+
+def test_early_merges_include_a_learner_with_a_saturated_uplink():
+    speeds = [Speed(step_seconds=20), Speed(step_seconds=25), Speed(step_seconds=40, upload_bytes_per_second=8 / 110)]
+    run, merges = start([Walker() for _ in speeds], speeds, total_steps=90)
+    run.run()
+    assert sum(len(merge["participants"]) for merge in merges) >= 0.9 * 3 * len(merges)
