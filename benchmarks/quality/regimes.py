@@ -11,6 +11,7 @@ can be resumed. The merge rule was chosen on seed 0, which the default seeds lea
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import statistics
 from dataclasses import replace
@@ -126,6 +127,7 @@ def main() -> None:
     options = parser.parse_args()
     results = Results(options.results)
     if not options.report:
+        os.environ.setdefault("HF_DILOCO_KERNELS", "always")  # these runs have enough merges to repay the compilation
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         run_missing(results, options.only, options.seeds)
