@@ -57,8 +57,8 @@ def final_value(run):
     return float(run.state.published[0][0])
 
 
-@pytest.mark.parametrize(("on_arrival", "weights"), [("carry", 4), ("overwrite", 16)])
-def test_learners_count_by_their_tokens_except_under_the_papers_rule(on_arrival, weights):
+@pytest.mark.parametrize(("on_arrival", "weights"), [("carry", 2), ("overwrite", 16)])
+def test_weight_grows_with_the_root_of_the_batch_except_under_the_papers_rule(on_arrival, weights):
     run, merges = start([Walker(num_tokens=40), Walker()], total_steps=20, on_arrival=on_arrival, **PLAIN)
     run.run()
     large, small = merges[0]["participants"]
@@ -103,10 +103,10 @@ def test_progress_during_an_absence_is_not_applied_twice(absences):
 
 
 def test_slow_link_is_not_mistaken_for_an_absence():
-    run, merges = start([Walker(), Walker()], [Speed(link_seconds=12)] * 2, total_steps=400, sync_every=8)
+    run, merges = start([Walker(), Walker()], [Speed(link_seconds=12)] * 2, total_steps=400)
     run.run()
     assert len(merges) > 6
-    assert not any(merge["shares"][2] for merge in merges[2:])
+    assert not any(merge["shares"][2] for merge in merges)
 
 
 def test_slow_learner_does_not_delay_the_early_merges():

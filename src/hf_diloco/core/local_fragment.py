@@ -180,8 +180,10 @@ class LocalFragment:
             return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
-    def check_divergence(self, steps: int, sync_every: int) -> None:
+    def check_divergence(self, steps: int, sync_every: int, *, is_connected: bool) -> None:
         """Mark the fragment as diverged if it has been trained for much longer than usual without a global update."""
+        if is_connected and self.shipped is not None and not self.interval_steps:
+            return  # the first merge is under way, and will show what is usual on this link
         if self.diverged_at is None and self.version is not None and self._is_long(steps - self.changed_at, sync_every):
             self.diverged_at = self.version.outer_step
 

@@ -52,9 +52,13 @@ def token_weight(tokens: int, steps: int) -> float:
     return tokens * tokens / steps if steps else 0.0
 
 
-def update_weight(tokens: int, steps: int, on_arrival: str) -> float:
-    """Return an update's weight within its round: its tokens, or :func:`token_weight` under the paper's rule."""
-    return token_weight(tokens, steps) if on_arrival == "overwrite" else float(tokens)
+def update_weight(tokens: int, steps: int, *, is_diverged: bool) -> float:
+    """Return an update's weight within its round, such that every token counts alike.
+
+    Adam divides the gradient by its noise, which already favors a batch by the square root of its size. The weight
+    supplies the other square root. The update of a diverged learner is a whole model, and counts by its tokens.
+    """
+    return float(tokens) if is_diverged else steps * math.sqrt(tokens / steps)
 
 
 def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:

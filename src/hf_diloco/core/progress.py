@@ -436,7 +436,7 @@ class LearnerState:
                 actions.append(ms.WasReset(at_step=self.counters.steps))
         if steps and self.welcome is not None and self.welcome.on_arrival == "carry":
             for fragment in self.fragments:
-                fragment.check_divergence(self.counters.steps, self.welcome.sync_every)
+                fragment.check_divergence(self.counters.steps, self.welcome.sync_every, is_connected=self.link.is_up)
         if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
             actions.append(self.report())
         return actions

@@ -83,7 +83,7 @@ class WorkShares:
 def _share_of_step(increments: Mapping[int, Update], rates: Mapping[int, float]) -> float:
     """Return the part of an outer step that these updates have earned, given every working learner's token rate.
 
-    Each inner step earns its learner's share of the total rate. The merged update is as long as the mean of the updates
+    Each inner step earns its learner's share of the total rate. The merged update is about as long as their mean
     by tokens, in which a late one would otherwise count twice: by its length and by its weight.
     """
     earned_steps = math.fsum(rates[learner_id] * update.steps for learner_id, update in increments.items())

@@ -19,7 +19,7 @@ from torch import Tensor
 from hf_diloco._deprecated import renamed
 from hf_diloco.core import messages as ms
 from hf_diloco.core.fragments import first_difference
-from hf_diloco.core.merge import token_weight
+from hf_diloco.core.merge import token_weight, update_weight
 from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
@@ -257,7 +257,10 @@ class Replay:
         for cut in merge.cuts:
             received = self._received.pop((cut.round, cut.learner_id))
             is_stale = cut.anchor != self.state.versions[index]
-            weight = token_weight(cut.tokens, cut.steps) if merge.shares is None else float(cut.tokens)
+            if merge.shares is None:
+                weight = token_weight(cut.tokens, cut.steps)
+            else:
+                weight = update_weight(cut.tokens, cut.steps, is_diverged=cut.diverged_at is not None)
             norm = self._executor.add(received, weight, stale_anchor=is_stale)
             deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
             updates[cut.learner_id] = update_id = received.update.update_id

@@ -14,7 +14,7 @@ from hf_diloco.core.arithmetic import Arithmetic
 from hf_diloco.core.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.merge import MergeAccumulator, update_weight
+from hf_diloco.core.merge import MergeAccumulator, token_weight, update_weight
 from hf_diloco.core.messages import Publication, Shares, Update, Version
 from hf_diloco.core.outer import OuterOptimizer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
@@ -151,7 +151,9 @@ class GlobalState:
 
     def weight(self, update: Update) -> float:
         """Return the weight of an update within its round."""
-        return update_weight(update.tokens, update.steps, self._config.on_arrival)
+        if self._config.on_arrival == "overwrite":
+            return token_weight(update.tokens, update.steps)
+        return update_weight(update.tokens, update.steps, is_diverged=update.diverged_at is not None)
 
     def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
         """Convert a learner's update (parameters before local training minus parameters after) to a pseudogradient.
