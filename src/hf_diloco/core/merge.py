@@ -46,10 +46,19 @@ def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
 
 
 def token_weight(tokens: int, steps: int) -> float:
-    """Return an update's weight, tokens² / steps, or 0 if ``steps`` is 0. Negative inputs raise ``ValueError``."""
+    """Return the paper's weight, tokens² / steps, or 0 if ``steps`` is 0. Negative inputs raise ``ValueError``."""
     if tokens < 0 or steps < 0:
         raise ValueError(f"tokens and steps must not be negative, got tokens={tokens}, steps={steps}")
     return tokens * tokens / steps if steps else 0.0
+
+
+def update_weight(tokens: int, steps: int, *, is_diverged: bool) -> float:
+    """Return an update's weight within its round, such that every token counts alike.
+
+    Adam divides the gradient by its noise, which already favors a batch by the square root of its size. The weight
+    supplies the other square root. The update of a diverged learner is a whole model, and counts by its tokens.
+    """
+    return float(tokens) if is_diverged else steps * math.sqrt(tokens / steps)
 
 
 def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
@@ -104,7 +113,7 @@ class MergeAccumulator:
 
         Args:
             update: The fragment's pseudogradient. No reference to it is kept.
-            weight: See :func:`token_weight`.
+            weight: See :func:`update_weight`.
             norms: The update's :func:`row_norms`, if already known.
             in_place: Whether ``update`` may be overwritten, which is faster and gives an identical result.
 
