@@ -86,3 +86,22 @@ def test_old_host_stops_mirroring_after_a_restore(tmp_path):
     world.join()
     assert "The mirror lacks the last checkpoint" in world.tape("warning")[-1]["text"]
     assert contents(tmp_path / "mirror") == before
+
+
+def test_running_learners_outlast_a_syncer_whose_mirror_is_not_mounted(tmp_path):
+    world, enough = start(tmp_path)
+    wait_until(lambda: world.syncer.status()["mirror_step"], "an upload")
+    mirror = world.settings["mirror"]
+    world.settings["mirror"] = str(tmp_path / "empty mount point")
+    assert world.lose_disks() is None
+    world.resume()
+    for learner_id in (0, 1):
+        world.await_warning(f"Learner {learner_id} is training a run that is neither")
+    world.settings["mirror"] = mirror
+    assert world.lose_disks() > 0
+    world.resume()
+    world.await_merges(times=2)
+    enough.set()
+    world.join()
+    assert [row["restarts"] for row in world.syncer.status()["learners"]] == [0, 0]
+    assert torch.equal(parameters(world.models[0]), parameters(world.models[1]))

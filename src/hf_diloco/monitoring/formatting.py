@@ -145,7 +145,7 @@ def mirror_line(status: Status) -> str:
     """Describe the newest copy in the mirror, and why the last upload failed."""
     parts = [] if status.mirror_step is None else [f"step {count(status.mirror_step)}"]
     if (age := number(status.mirror_age_seconds)) is not None:
-        parts.append(f"{count(age / 60)} min old")
+        parts.append(f"{count(age / 60)} min old" if parts else f"no upload for {count(age / 60)} min")
     if status.mirror_error:
         parts.append(f"the last upload failed: {word(status.mirror_error, 200)}")
     return f"mirror: {', '.join(parts)}" if parts else ""

@@ -3,17 +3,23 @@
 import itertools
 import json
 import shutil
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from made_up_run import MadeUpRun
 from stored_runs import contents
 
+from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.syncer.disk import tape_parts
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.syncer.disk.status_file import Status
 from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.syncer.mirror import background
+from hf_diloco.syncer.mirror.ownership import owner_path
 from hf_diloco.syncer.mirror.restore import open_mirror, restore_if_empty
 from hf_diloco.syncer.mirror.store import Store
 from hf_diloco.syncer.mirror.upload import MirrorTakenError, Uploader
@@ -65,10 +71,13 @@ def run(tmp_path, monkeypatch):
     return run
 
 
-def upload(run, store, directory=None):
+def upload(run, store, directory=None, **options):
     directory = directory or run.directory
     saved = latest_run(directory)
-    Uploader(store, directory).upload(saved.checkpoint.path, saved.facts.outer_step, run.tape.size_bytes)
+    warnings = []
+    uploader = Uploader(store, directory, warnings.append)
+    uploader.upload(saved.checkpoint.path, saved.facts.outer_step, run.tape.size_bytes, **options)
+    return warnings
 
 
 def restore(run, path):
@@ -158,6 +167,7 @@ def test_damaged_copy_falls_back_to_the_previous_one(run, tmp_path):
 
 def test_other_run_and_older_copy_of_the_directory_are_refused(run, tmp_path):
     shutil.copytree(run.directory.path, tmp_path / "older")
+    owner_path(RunDirectory(tmp_path / "older")).unlink()
     upload(run, Store(run.url))
     with pytest.raises(MirrorTakenError, match="outdated copy"):
         upload(run, Store(run.url), RunDirectory(tmp_path / "older"))
@@ -187,3 +197,185 @@ def test_advertised_address_is_published(run):
     run.directory.write_address("0.0.0.0:29600")
     Uploader(Store(run.url), run.directory).announce()
     assert Path(run.url, "address").read_text() == "syncer.example:29600\n"
+
+
+def test_copy_of_the_directory_writes_only_to_a_mirror_of_its_own(run, tmp_path):
+    copy = RunDirectory(shutil.copytree(run.directory.path, tmp_path / "copy"))
+    (tmp_path / "alias").symlink_to(run.url)
+    before = contents(Path(run.url))
+    for url in (run.url, str(tmp_path / "alias")):
+        with pytest.raises(MirrorTakenError, match="is a copy of"):
+            upload(run, Store(url), copy)
+    assert upload(run, Store(str(tmp_path / "second")), copy) == []
+    with pytest.raises(MirrorTakenError, match="diverged"):
+        upload(run, Store(run.url), copy)
+    assert contents(Path(run.url)) == before
+    assert upload(run, Store(run.url)) == []
+
+
+def test_directory_keeps_its_mirror_when_it_is_rescheduled_renamed_or_declared_moved(run, tmp_path, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "another-node")
+    assert upload(run, Store(run.url)) == []
+    run.directory = RunDirectory(run.directory.path.rename(tmp_path / "renamed"))
+    assert upload(run, Store(run.url)) == []
+    run.directory = RunDirectory(shutil.copytree(run.directory.path, tmp_path / "moved"))
+    owner_path(run.directory).unlink()
+    assert upload(run, Store(run.url)) == []
+    assert restore(run, tmp_path / "new") == 18
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"cut")])
+def test_upload_repairs_files_that_were_lost(run, tmp_path, damage):
+    for path in Path(run.url).glob("*/files/*"):
+        damage(path)
+    (warning,) = upload(run, Store(run.url))
+    assert "uploaded again" in warning
+    assert restore(run, tmp_path / "new") == 18
+
+
+def test_upload_repairs_files_that_expire_while_it_runs(run, tmp_path):
+    old = list(Path(run.url).glob("*/files/*"))
+    upload(run, InterruptedStore(run.url, 1, lambda: [path.unlink() for path in old]))
+    assert restore(run, tmp_path / "new") == 18
+
+
+def test_restore_does_not_need_old_parts_of_the_tape(run, tmp_path):
+    manifest = max(Path(run.url).glob("*/manifest-*"))
+    oldest = next(sha for name, sha in json.loads(manifest.read_text())["files"].items() if name.startswith("tape/"))
+    (manifest.parent / "files" / oldest).unlink()
+    directory = RunDirectory(tmp_path / "new")
+    assert restore_if_empty(directory, run.url) == 12
+    state, _, num_lost = run.successor(directory)
+    assert (max(state.versions).outer_step, num_lost) == (12, 0)
+
+
+def test_failed_uploads_do_not_accumulate(run):
+    class NoManifests(Store):
+        def write(self, key, content):
+            if "manifest" in key:
+                raise DiLoCoError("connection reset")
+            super().write(key, content)
+
+    counts = set()
+    for _ in range(3):
+        run.state.published[0].add_(1)
+        run.save()
+        with pytest.raises(DiLoCoError, match="connection reset"):
+            upload(run, NoManifests(run.url))
+        counts.add(len(contents(Path(run.url))))
+    assert len(counts) == 1
+
+
+def test_denied_deletion_is_reported_and_the_copy_is_made(run, tmp_path, monkeypatch):
+    def deny(*_):
+        raise PermissionError("Access Denied")
+
+    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.rm_file", deny)
+    (warning,) = upload(run, Store(run.url))
+    assert "grows with every upload" in warning
+    assert restore(run, tmp_path / "new") == 18
+
+
+def test_unmounted_mirror_is_not_created_again(run, tmp_path):
+    Path(run.url).rename(tmp_path / "unmounted")
+    with pytest.raises(DiLoCoError, match="has disappeared"):
+        upload(run, Store(run.url))
+    assert not Path(run.url).exists()
+    (tmp_path / "unmounted").rename(run.url)
+    assert upload(run, Store(run.url)) == []
+
+
+def write_files(directory, files):
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def mirrored_model(run):
+    return {str(name): data.decode() for name, data in contents(Path(run.url, "model")).items()}
+
+
+def test_model_is_replaced_only_by_a_newer_one_and_other_files_stay(run):
+    others = {"notes.txt": "mine", "earlier/weights": "mine"}
+    first = {"config.json": "first", "weights-1": "first", "pooling/config.json": "first"}
+    write_files(Path(run.url, "model"), others)
+    write_files(run.directory.model, first)
+    upload(run, Store(run.url), is_finished=True)
+    for move_away in ((run.directory.model / "weights-1").unlink, lambda: shutil.rmtree(run.directory.model)):
+        move_away()
+        upload(run, Store(run.url), is_finished=True)
+        assert mirrored_model(run) == others | first
+
+    run.save(step=30)  # the run is extended
+    for _ in range(3):
+        upload(run, Store(run.url))
+    second = {"config.json": "later", "weights": "later"}
+    write_files(run.directory.model, second)
+    upload(run, Store(run.url), is_finished=True)
+    assert mirrored_model(run) == others | second
+
+
+def test_model_is_completed_after_a_kill_at_any_point(run, tmp_path):
+    for _ in range(2):
+        upload(run, Store(run.url))
+    model = {"config.json": "config", "weights": "weights"}
+    write_files(run.directory.model, model)
+    for at in interruptions(run, tmp_path):
+        try:
+            upload(run, InterruptedStore(run.url, at, kill), is_finished=True)
+            break
+        except Killed:
+            upload(run, Store(run.url), is_finished=True)
+        assert mirrored_model(run) == model
+    assert at >= 5
+
+
+def test_model_of_the_user_is_not_overwritten(run, tmp_path):
+    write_files(Path(run.url, "model"), {"config.json": "mine"})
+    write_files(run.directory.model, {"config.json": "trained"})
+    with pytest.raises(DiLoCoError, match="no manifest of this run names it"):
+        upload(run, Store(run.url), is_finished=True)
+    assert mirrored_model(run) == {"config.json": "mine"}
+    assert restore(run, tmp_path / "restored") == 18
+    write_files(tmp_path / "backup", {"model/config.json": "mine"})
+    with pytest.raises(ConfigError, match="directory of its own"):
+        restore_if_empty(RunDirectory(tmp_path / "new"), str(tmp_path / "backup"))
+
+
+def test_pruning_spares_other_files_in_a_generation(run, tmp_path):
+    (generation,) = Path(run.url).iterdir()
+    write_files(generation, {"notes.txt": "mine", "files/notes.txt": "mine"})
+    restore(run, tmp_path / "new")
+    for _ in range(2):
+        upload(run, Store(run.url), RunDirectory(tmp_path / "new"))
+    assert list(contents(generation).values()) == [b"mine", b"mine"]
+
+
+def test_mirror_that_never_worked_warns_and_ages_across_restarts(run, tmp_path, monkeypatch):
+    (tmp_path / "file").write_text("not a directory")
+    for now in (1000.0, 5000.0):
+        clock = SimpleNamespace(time=lambda now=now: now, monotonic=lambda: 0.0)
+        monkeypatch.setattr(background, "time", clock)
+        monkeypatch.setattr("hf_diloco.syncer.mirror.upload.time", clock)
+        mirror = background.Mirror(SyncerConfig(mirror=str(tmp_path / "file" / "mirror")), run.directory)
+        assert "lacks the last checkpoint" in mirror.finish(is_finished=False)
+        warnings = []
+        for _ in range(2):
+            mirror.poll(SimpleNamespace(warn=warnings.append))
+        assert ["none has succeeded yet" in warning for warning in warnings] == [True]
+        mirror.describe(status := Status())
+        assert (status.mirror_step, status.mirror_age_seconds) == (None, now - 1000.0)
+
+
+def test_request_that_hangs_is_reported(run, monkeypatch):
+    answered, warnings = threading.Event(), []
+    clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 0.0)
+    monkeypatch.setattr(background, "time", clock)
+    monkeypatch.setattr(Store, "names", lambda *args, names=Store.names: answered.wait() and names(*args))
+    mirror = background.Mirror(SyncerConfig(mirror=run.url), run.directory)
+    mirror.announce()
+    clock.monotonic = lambda: 4000.0
+    mirror.poll(SimpleNamespace(warn=warnings.append))
+    answered.set()
+    assert mirror.finish(is_finished=False) is None
+    assert ["for over an hour" in warning for warning in warnings] == [True]

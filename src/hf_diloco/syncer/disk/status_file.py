@@ -96,7 +96,7 @@ class Status(Struct, kw_only=True):
     evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
     best_evaluation: tuple[int, float] | None = None
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
-    mirror_age_seconds: Annotated[float | None, _help("Age of the newest copy in the mirror.")] = None
+    mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None
     mirror_error: str | None = None  # why the last upload failed
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
     learners: list[LearnerStatus] = field(default_factory=list)

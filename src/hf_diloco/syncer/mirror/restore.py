@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import re
 import shutil
 import time
 from pathlib import Path
@@ -11,9 +13,13 @@ from hf_diloco.errors import ConfigError, DiLoCoError, UnsupportedError
 from hf_diloco.syncer.disk.files import flush, write_whole
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT
+from hf_diloco.syncer.mirror.ownership import owner_path
 from hf_diloco.syncer.mirror.store import Manifest, Position, Store
 
 logger = logging.getLogger(__name__)
+
+_LOG_EVERY_SECONDS = 30.0
+_TAPE_PART = re.compile(r"tape/[0-9]+-(?P<end>[0-9]+)\.jsonl(\.gz)?")
 
 
 def open_mirror(directory: RunDirectory, url: str) -> Store:
@@ -43,7 +49,10 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
     if not url or any(directory.checkpoints.glob("step-*")):
         return None
     store = open_mirror(directory, url)
+    owner_path(directory).unlink(missing_ok=True)
     if not holds_run(url):
+        if any("/" not in name for name in store.sizes("model")):
+            raise ConfigError(f"{url}/model already holds files, but no run. Give --mirror a directory of its own.")
         store.claim(directory)  # also reports a wrong bucket or missing permissions before training starts
         return None
     staging = directory.path / ".restoring"
@@ -55,7 +64,20 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
                 return manifest.outer_step
     except OSError as error:
         raise DiLoCoError(f"The run cannot be restored into {directory.path}: {error}") from error
-    raise DiLoCoError(f"The mirror {url} has no intact copy of its run. To start a new run, choose another --mirror.")
+    raise DiLoCoError(
+        f"The mirror {url} has no intact copy of its run. If another syncer is still uploading to it, stop that one "
+        "and try again. To start a new run, choose another --mirror."
+    )
+
+
+def _precedes_checkpoint(name: str, manifest: Manifest, staging: Path) -> bool:
+    """Return whether a file is a part of the tape that a resume from the downloaded checkpoint does not read."""
+    part = _TAPE_PART.fullmatch(name)
+    if part is None:
+        return False
+    (index,) = (path for path in map(Path, manifest.files) if path.match("step-*/checkpoint.json"))
+    tape_bytes: int = json.loads((staging / index).read_bytes())["meta"]["facts"]["tape_bytes"]
+    return int(part["end"]) <= tape_bytes
 
 
 def _download(store: Store, position: Position, manifest: Manifest, staging: Path) -> bool:
@@ -65,11 +87,19 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
     if not all((staging / name).resolve().is_relative_to(staging.resolve()) for name in (*manifest.files, *model)):
         raise DiLoCoError(f"{store.url}/{position.key} names a file outside the run directory.")
     logger.warning("Restoring step %d from the mirror %s.", manifest.outer_step, store.url)
-    for name, checksum in manifest.files.items():
-        if not store.download(position.file_key(checksum), staging / name, checksum):
+    wanted = {}
+    log_at = time.monotonic() + _LOG_EVERY_SECONDS
+    for name, checksum in sorted(manifest.files.items()):  # the checkpoint comes before the tape
+        if store.download(position.file_key(checksum), staging / name, checksum):
+            wanted[name] = checksum
+        elif _precedes_checkpoint(name, manifest, staging):
+            logger.warning("%s is missing or damaged. The run continues without it, but cannot be replayed.", name)
+        else:
             logger.warning("%s is missing or damaged in this copy.", name)
             return False
-    wanted = dict(manifest.files)
+        if time.monotonic() >= log_at:
+            log_at = time.monotonic() + _LOG_EVERY_SECONDS
+            logger.warning("Restored %d of %d files.", len(wanted), len(manifest.files))
     if all(store.download(name, staging / name, checksum) for name, checksum in model.items()):
         wanted |= model
     else:

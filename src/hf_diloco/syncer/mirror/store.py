@@ -30,6 +30,7 @@ from hf_diloco.syncer.disk.run_directory import RunDirectory
 
 _GENERATION = re.compile(r"generation-[0-9]{6}-[0-9a-f]{8}")
 _MANIFEST = re.compile(r"manifest-([0-9]{8})\.json")
+_CHECKSUM = re.compile(r"[0-9a-f]{64}")
 
 
 class Manifest(msgspec.Struct, kw_only=True):
@@ -40,7 +41,8 @@ class Manifest(msgspec.Struct, kw_only=True):
     outer_step: int
     time: float  # wall clock
     files: dict[str, str]  # SHA-256 by path in the run directory
-    model: dict[str, str] = {}  # SHA-256 by path in model/
+    model: dict[str, str] = {}  # SHA-256 by path in model/, if it holds the model of this checkpoint
+    owned_model_files: list[str] = []  # the paths in model/ that the run has written or begun to write
 
 
 class Position(NamedTuple):
@@ -98,6 +100,8 @@ class Store:
         except (ImportError, ValueError) as error:
             raise ConfigError(f"--mirror {url} cannot be opened: {error}") from error
         self._root: str = root.rstrip("/")
+        self.normalized_url: str = self._files.unstrip_protocol(self._root)
+        self.num_requests = 0  # that have succeeded
         self.local_path = Path(self._root) if "file" in self._files.protocol else None
 
     @contextlib.contextmanager
@@ -106,6 +110,7 @@ class Store:
             yield f"{self._root}/{key}".rstrip("/")
         except Exception as error:  # every fsspec backend has its own exception types
             raise DiLoCoError(f"The mirror {self.url} cannot be used: {type(error).__name__}: {error}") from error
+        self.num_requests += 1
 
     def names(self, key: str = "") -> list[str]:
         """Return the sorted names in a directory, which need not exist."""
@@ -115,6 +120,30 @@ class Store:
                 return sorted(name.rstrip("/").rpartition("/")[2] for name in self._files.ls(path, detail=False))
             except FileNotFoundError:
                 return []
+
+    def sizes(self, key: str) -> dict[str, int]:
+        """Return the size in bytes of every file below a directory, by relative path. The directory need not exist."""
+        with self._request(key) as path:
+            self._files.invalidate_cache()
+            try:
+                entries = self._files.ls(path, detail=True)  # unlike `find`, this does not ignore errors
+            except FileNotFoundError:
+                return {}
+        sizes = {}
+        for entry in entries:
+            if entry["name"].rstrip("/") == path:  # an object that stands for the directory itself
+                continue
+            name = entry["name"].rstrip("/").rpartition("/")[2]
+            if entry["type"] == "directory":
+                sizes |= {f"{name}/{inner}": size for inner, size in self.sizes(f"{key}/{name}").items()}
+            else:
+                sizes[name] = entry["size"]
+        return sizes
+
+    def stored_files(self, position: Position) -> dict[str, int]:
+        """Return the size in bytes of every file that was uploaded to a position's generation, by key."""
+        sizes = self.sizes(f"{position.generation}/files")
+        return {position.file_key(name): size for name, size in sizes.items() if _CHECKSUM.fullmatch(name)}
 
     def write(self, key: str, content: bytes | Path) -> None:
         """Write bytes, or upload a file."""
@@ -142,9 +171,17 @@ class Store:
         return checksum_of(target) == checksum
 
     def delete(self, key: str) -> None:
-        """Delete a file or directory, if it exists."""
+        """Delete a file, if it exists."""
         with self._request(key) as path, contextlib.suppress(FileNotFoundError):
-            self._files.rm(path, recursive=True)
+            self._files.rm_file(path)  # s3fs's `rm` ignores the keys that S3 refuses to delete
+
+    def release(self, generation: str) -> None:
+        """Delete the claim of a generation that holds no more copies, and its directories if they are empty."""
+        self.delete(f"{generation}/claim")
+        if self.local_path is not None:
+            for name in (f"{generation}/files", generation):
+                with contextlib.suppress(OSError):
+                    (self.local_path / name).rmdir()
 
     def positions(self) -> list[Position]:
         """Return the start of every generation and all manifests, newest first."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
 import shutil
-import threading
 import time
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import msgspec
@@ -19,47 +20,51 @@ from hf_diloco.syncer.disk import tape_parts
 from hf_diloco.syncer.disk.files import link_or_copy, link_tree
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT
+from hf_diloco.syncer.mirror.final_model import inherit_model, upload_model
+from hf_diloco.syncer.mirror.ownership import MirrorTakenError, Owner, own_position, register_owner
 from hf_diloco.syncer.mirror.store import Manifest, Position, Store, checksum_of
+
+__all__ = ["MirrorTakenError", "Uploader"]
+
+logger = logging.getLogger(__name__)
 
 # A list of what is uploaded, so that a secret or a user's file in the run directory never is.
 _SMALL_FILES = ("config.json", "format.json", "run-id", "epochs", "learner_ids.json", "rollback.json", "evicted/*")
 _NUM_KEPT = 2  # manifests, so that a restore survives one upload by the old host
 
 
-class MirrorTakenError(DiLoCoError):
-    """The mirror belongs to another run, or to a newer copy of this one."""
-
-
 class Uploader:
-    """Writes a run directory to its mirror. Methods raise ``DiLoCoError`` or ``OSError``, and may then be retried."""
+    """Writes a run directory to its mirror. Methods raise ``DiLoCoError`` or ``OSError``, and may then be retried.
 
-    def __init__(self, store: Store, directory: RunDirectory) -> None:
+    ``warn`` receives the problems that do not prevent an upload.
+    """
+
+    def __init__(self, store: Store, directory: RunDirectory, warn: Callable[[str], None] = logger.warning) -> None:
+        self.store = store
         self.newest: Manifest | None = None
-        self.cancelled = threading.Event()  # ends an upload after its current file
-        self._store = store
+        self.owner: Owner | None = None
         self._directory = directory
+        self._warn = warn
         self._staging = directory.path / ".mirroring"
-        self._uploaded: set[str] = set()  # keys of the files that are known to be complete
+        self._uploaded: set[str] = set()  # keys of the files that were once written completely
         self._checksums: dict[tuple[int, int, int], str] = {}  # by inode, size and modification time
 
     def announce(self) -> Position:
         """Check that the mirror is still this directory's, and publish the address. Return the last position."""
-        store, directory = self._store, self._directory
-        own = Position.load(directory)
-        kept = list(itertools.islice(store.manifests(), _NUM_KEPT))
-        if kept and kept[0][1].run_id != directory.read_or_make_run_id():
-            raise MirrorTakenError(f"The mirror {store.url} holds another run. Restart with another --mirror.")
-        if max(store.positions(), default=own) > own and (own.generation or kept):
-            raise MirrorTakenError(
-                f"Another syncer has taken over the mirror {store.url}, so {directory.path} is an outdated copy of the "
-                "run. Stop this syncer. To continue from the mirror, start it with an empty --run-dir."
+        store, directory = self.store, self._directory
+        self.owner = register_owner(store, directory, time.time())
+        if self.owner.copied_at is not None and store.local_path is not None and not store.local_path.exists():
+            raise DiLoCoError(  # creating it again would put the copies on the disk below the mount point
+                f"The mirror {store.url} has disappeared. Mount it again, or create the directory to start it anew."
             )
-        self.newest = kept[0][1] if kept else None
-        self._uploaded |= {at.file_key(checksum) for at, manifest in kept for checksum in manifest.files.values()}
-        own = own if own.generation else store.claim(directory)
+        kept = self._kept()
+        newest = next(iter(kept.values()), None)
+        position = own_position(store, directory, newest)
+        self.newest = newest
+        self._uploaded |= _file_keys(kept)
         if address := _advertised_address(directory):
             store.write("address", f"{address}\n".encode())
-        return own
+        return position
 
     def upload(self, checkpoint: Path, outer_step: int, tape_bytes: int, *, is_finished: bool = False) -> None:
         """Upload a checkpoint that has all fragments, the tape up to ``tape_bytes``, and a finished run's model."""
@@ -68,35 +73,57 @@ class Uploader:
             self._stage(checkpoint, tape_bytes, is_finished=is_finished)
             position = self.announce()
             files = self._describe(self._staging)
-            for name, checksum in files.items():
-                if self.cancelled.is_set():
-                    return
-                if (key := position.file_key(checksum)) not in self._uploaded:
-                    self._store.write(key, self._staging / name)
-                    self._uploaded.add(key)
+            sources = {position.file_key(checksum): self._staging / name for name, checksum in files.items()}
+            with contextlib.suppress(DiLoCoError):  # reported below, if it lasts
+                self._prune(spared=sources)  # what failed uploads have left may take up the room for this one
+            self._upload_files(position, sources)
         finally:
             shutil.rmtree(self._staging, ignore_errors=True)
         run_id = self._directory.read_or_make_run_id()
         manifest = Manifest(format=RUN_FORMAT, run_id=run_id, outer_step=outer_step, time=began_at, files=files)
+        manifest = inherit_model(manifest, self.newest)
         self._commit(manifest)
         if is_finished:  # after the checkpoint, from which the model can be exported again
-            self._upload_model(manifest)
-        self._prune()
+            upload_model(self.store, self._directory.model, manifest, self._commit)
+        try:
+            self._prune()
+        except DiLoCoError as error:
+            self._warn(
+                "Old copies cannot be deleted from the mirror, so it grows with every upload. Allow the syncer to "
+                f"delete there (on S3, s3:DeleteObject). {error}"
+            )
 
-    def _upload_model(self, manifest: Manifest) -> None:
-        manifest.model = self._describe(self._directory.model)
-        for name in set(self._store.names("model")) - {Path(name).parts[0] for name in manifest.model}:
-            self._store.delete(f"model/{name}")
-        for name in manifest.model:
-            self._store.write(f"model/{name}", self._directory.model / name)
-        self._commit(manifest)
+    def _upload_files(self, position: Position, sources: dict[str, Path]) -> None:
+        """Upload files, given by key, until the store lists all of them with their sizes."""
+        for _ in range(2):  # an old file may expire while the new ones are uploaded
+            lacking = self._lacking(position, sources)
+            if not lacking:
+                return
+            if self._uploaded.intersection(lacking):
+                self._warn(
+                    f"Files have disappeared from the mirror {self.store.url}, and are uploaded again. Until then it "
+                    "cannot be restored. Check that it is mounted, and exempt it from rules that delete old files."
+                )
+            for key in lacking:
+                self.store.write(key, sources[key])
+                self._uploaded.add(key)
+        if lacking := self._lacking(position, sources):
+            raise DiLoCoError(f"The mirror {self.store.url} accepted {lacking[0]}, but does not hold it.")
+
+    def _lacking(self, position: Position, sources: dict[str, Path]) -> list[str]:
+        sizes = self.store.stored_files(position)
+        intact = {key for key in self._uploaded & sources.keys() if sizes.get(key) == sources[key].stat().st_size}
+        return [key for key in sources if key not in intact]
 
     def _commit(self, manifest: Manifest) -> None:
         last = self.announce()
         position = last._replace(sequence=last.sequence + 1)
         position.save(self._directory)  # first, because a mirror that is ahead of the directory counts as taken over
-        self._store.write(position.key, msgspec.json.encode(manifest))
+        self.store.write(position.key, msgspec.json.encode(manifest))
         self.newest = manifest
+        assert self.owner is not None
+        self.owner.copied_at = manifest.time
+        self.owner.save(self._directory)
 
     def _stage(self, checkpoint: Path, tape_bytes: int, *, is_finished: bool) -> None:
         """Link or copy the files, because the syncer changes and deletes them during a slow upload."""
@@ -132,20 +159,31 @@ class Uploader:
             files[str(path.relative_to(root))] = self._checksums[identity] = checksum or checksum_of(path)
         return files
 
-    def _prune(self) -> None:
-        store, own = self._store, Position.load(self._directory)
-        kept = dict(itertools.islice(store.manifests(), _NUM_KEPT))
-        if max(kept, default=None) != own:
+    def _kept(self) -> dict[Position, Manifest]:
+        return dict(itertools.islice(self.store.manifests(), _NUM_KEPT))
+
+    def _prune(self, spared: Collection[str] = ()) -> None:
+        """Delete older manifests, and the uploaded files that are neither in a kept manifest nor ``spared``."""
+        store, own = self.store, Position.load(self._directory)
+        kept = self._kept()
+        positions = store.positions()
+        if max(positions, default=own) > own:
             return  # another syncer has taken over since the last check
-        generations = {position.generation for position in kept}
-        for position in store.positions():  # a generation's manifests come before the generation itself
-            if position < own and position.sequence and position not in kept:
+        needed = _file_keys(kept).union(spared)
+        self._uploaded &= needed
+        generations = {position.generation for position in (own, *kept)}
+        for position in positions:
+            if position.sequence and position not in kept:
                 store.delete(position.key)
-            elif position < own and position.generation not in generations:
-                store.delete(position.generation)
-        self._uploaded = {at.file_key(checksum) for at, one in kept.items() for checksum in one.files.values()}
-        for key in set(map(own.file_key, store.names(f"{own.generation}/files"))) - self._uploaded:
-            store.delete(key)
+        for start in (position for position in positions if not position.sequence):
+            for key in sorted(store.stored_files(start).keys() - needed):
+                store.delete(key)
+            if start.generation not in generations:
+                store.release(start.generation)
+
+
+def _file_keys(manifests: dict[Position, Manifest]) -> set[str]:
+    return {at.file_key(checksum) for at, manifest in manifests.items() for checksum in manifest.files.values()}
 
 
 def _advertised_address(directory: RunDirectory) -> str | None:
