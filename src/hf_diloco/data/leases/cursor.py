@@ -1,0 +1,300 @@
+"""Learner-side state machine that requests training data from the syncer and reports the data used by each step."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator, Sequence
+
+from hf_diloco.core.data_records import (
+    KEY_LENGTH,
+    SHARD_SIZE,
+    Allotment,
+    DataFault,
+    DataPlan,
+    DataSpec,
+    ShardLease,
+    StepData,
+)
+from hf_diloco.core.messages import DataLease, DataReport, DataRequest
+from hf_diloco.core.progress import LearnerState
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.data.leases.file_leases import ShardStock
+
+_LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
+_LEAD_ROUND_TRIPS = 6
+_MIN_LEAD_STEPS = 4
+_FIRST_LEAD_STEPS = 16
+_MAX_LEAD_STEPS = 1024
+_PROGRESS_UPDATES = 200  # how many times a learner refreshes its schedule's progress during an epoch-based run
+_POLL_SECONDS = 0.1  # between requests of a learner that is out of data
+
+
+class DataCursor:
+    """Tracks the training data that the syncer has assigned to one learner process. Performs no I/O.
+
+    Args:
+        learner_id: This learner's id.
+        spec: A description of the learner's dataset.
+        plan: The data distribution plan received from the syncer.
+    """
+
+    def __init__(self, learner_id: int, spec: DataSpec, plan: DataPlan) -> None:
+        self.plan = plan
+        self.lease: DataLease | None = None  # the most recent lease
+        self.num_steps = 0
+        self._learner_id = learner_id
+        self.spec = spec
+        self._script = None if plan.script is None else deque(plan.script)
+        self._leased = SpanQueue()
+        self._allotted = SpanSet()  # in the dataloader and not yet read
+        self._allotments: list[Allotment] = []  # since the last step
+        self._spare: Iterator[Span] = iter(())
+        self._unleased = SpanSet()  # taken from the spare positions since the last request
+        self._records: list[StepData] = []  # kept until they are resolved, for a syncer that restarts
+        self._first_record = self._num_sent = self._num_confirmed = 0
+        self._epoch_ends = plan.epoch_ends
+        self._num_ends_sent = len(plan.epoch_ends)
+        self._request: DataRequest | None = None  # awaiting its answer
+        self._num_requests = 0
+        self._must_request = True
+        self._requested_at = -math.inf
+        self._round_trip_seconds = 0.0
+        self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
+        self._stock = ShardStock(len(spec.shards.keys)) if spec.shards and plan.spec.shards else None
+        self._attempt: DataFault | None = None
+        self._faults: list[DataFault] = []  # since the last request
+        self.has_news = False  # the attempt or the faults have changed since the last request
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the run has completed all its epochs."""
+        return self.lease is not None and self.lease.is_complete
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the syncer has received the latest attempt and faults."""
+        return self._script is not None or self.is_complete or not (self.has_news or self._request)
+
+    @property
+    def has_attempt(self) -> bool:
+        """Whether the syncer would blame announced positions if this process were lost."""
+        return self._attempt is not None and bool(self._attempt.spans)
+
+    def link_up(self) -> None:
+        """Reset the request state after connecting, since messages may have been lost or the syncer restarted."""
+        if self._request is not None:  # other faults happen again if they were lost
+            self._faults += [fault for fault in self._request.faults if fault.kind == "row"]
+        self._request = None
+        self._must_request = True
+        self._num_sent = self._num_confirmed = self._first_record
+        self._num_ends_sent = 0
+
+    def receive(self, lease: DataLease, now: float) -> None:
+        request = self._request
+        if request is None or request.number != lease.number:
+            return
+        self.lease, self._request, self._round_trip_seconds = lease, None, now - self._requested_at
+        self._leased.extend(self._unleased.missing(lease.spans))
+        self._spare = _own_share(lease, self._learner_id, self.plan.spec, SpanSet.of(self._unleased))
+        if self._stock is not None:
+            self._stock.add(lease.shards, lease.spare_shards)
+        self._num_read_elsewhere = lease.progress - self._num_read_at_request
+        self._num_confirmed = request.first_record + len(request.steps)
+        num_resolved = max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)
+        del self._records[:num_resolved]
+        self._first_record += num_resolved
+        self._must_request = False
+
+    def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
+        """Return whether data is available, using up to ``count`` unassigned examples if the syncer's reply is late."""
+        if self._stock is not None:
+            return self._stock.has_missing(uses_spare=not is_linked) or self._script is not None
+        # Near the end of a run, spare positions would be read twice, so a connected learner waits for a lease.
+        if not (is_linked and self.lease is not None and self.lease.is_scarce):
+            while len(self._leased) < count and (span := next(self._spare, None)):
+                self._leased.extend([span])
+                self._unleased.add([span])
+        return bool(self._leased) or self._script is not None
+
+    def allot(
+        self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0, decay_steps: int = 0
+    ) -> Allotment:
+        """Remove up to ``count`` assigned dataset positions from the queue and return them for the dataloader."""
+        if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
+            return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
+        self.has_data(count, is_linked=is_linked)
+        schedule_step = self._schedule_step(self._run_progress, global_step, warmup_steps, decay_steps)
+        return self._allot(self._leased.take(count), (), schedule_step)
+
+    def allot_shards(self, counts: Sequence[int]) -> Allotment:
+        """Remove and return up to the given number of assigned shards of each component, for the readers."""
+        assert self._stock is not None
+        assert self.spec.shards is not None
+        if self._script is not None:
+            keys = enumerate(self.spec.shards.keys)
+            firsts = (ShardLease(number, key[:KEY_LENGTH], 0, ((0, SHARD_SIZE),)) for number, key in keys)
+            shards = tuple(shard for shard in firsts for _ in range(counts[shard.component]))
+            return self._script.popleft() if self._script else Allotment((), 0, 0, shards=shards)
+        return self._allot((), self._stock.take(counts), 0)
+
+    @property
+    def _run_progress(self) -> int:
+        return min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
+
+    def _allot(self, spans: Spans, shards: tuple[ShardLease, ...], schedule_step: int) -> Allotment:
+        for allotted in (spans, *(shard.spans for shard in shards)):
+            self._allotted.add(allotted)
+        num_readers = max(len(self.lease.readers), 1) if self.lease else 1
+        is_watched = bool(self.watched())
+        self._allotments.append(Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched))
+        return self._allotments[-1]
+
+    def watched(self, spans: Spans | None = None) -> Spans:
+        """Return the positions among ``spans``, or in the dataloader, that must be announced before they are used."""
+        if self.lease is None or not self.lease.watched:
+            return ()
+        return tuple((self._allotted if spans is None else SpanSet.of(spans)).common(self.lease.watched))
+
+    def announce(self, fault: DataFault) -> None:
+        """Queue an attempt (a fault of the kind ``lost``) or a failure for the next request."""
+        if fault.kind == "lost" and fault.spans:
+            self.has_news |= fault != self._attempt
+            self._attempt = fault
+        elif self._script is None:
+            self.has_news = True
+            self._faults.append(fault)
+            if fault.kind in ("shard", "load"):  # the reader has given up on these positions
+                self._release(fault.spans)
+
+    def _release(self, spans: Spans) -> None:
+        self._allotted.remove(spans)
+        if self._attempt is not None:
+            self._attempt = self._attempt.within(SpanSet.of(spans).missing(self._attempt.spans))
+
+    def read(
+        self,
+        spans: Spans,
+        *,
+        is_step: bool = True,
+        num_padded: int = 0,
+        dropped: Spans = (),
+        epoch_ends: tuple[int, ...] = (),
+        checks: tuple[tuple[int, int], ...] = (),
+    ) -> None:
+        """Record the data consumed by an optimizer step. Data of a skipped step (``is_step=False``) is not reread."""
+        self.num_steps += is_step
+        self._num_read += size_of(spans + dropped if self._stock is None else spans)
+        if self._stock is not None:
+            self._stock.record_ends(dropped)
+        self._release(spans + dropped)
+        self._epoch_ends = epoch_ends
+        if self._script is None:
+            self._records.append(StepData(self.num_steps, spans, tuple(self._allotments), num_padded, dropped, checks))
+        self._allotments.clear()
+
+    def report(self, *, is_last: bool = False) -> DataReport | None:
+        """Return a report of the data read since the last one. With ``is_last``, unread data is also released."""
+        first = self._num_sent
+        steps = self._records_from(first)
+        if not steps and not is_last:
+            return None
+        return DataReport(first_record=first, steps=steps, held=() if is_last else None, epoch_ends=self._new_ends())
+
+    def request(self, progress: LearnerState, now: float) -> DataRequest | None:
+        """Return a request for more training data, or ``None`` if no request is needed yet."""
+        if self._request is not None or self._script is not None or self.is_complete:
+            return None
+        lead_steps = _FIRST_LEAD_STEPS
+        if self.num_steps:
+            seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
+            lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
+        step_size = self.spec.step_size
+        steps_left = progress.clock.total_steps - progress.clock.global_step
+        lead = min(lead_steps * step_size, max(steps_left, 1) * step_size - size_of(self._allotted))
+        is_empty = not self._leased and not self._allotted and self._stock is None
+        is_waiting = is_empty and self.lease is not None and self.lease.is_scarce and not self.lease.spans
+        num_shards_wanted = () if self._stock is None else self._stock.wanted(lead_steps * step_size)
+        lead = lead if self._stock is None else 0
+        if not (self._must_request or self.has_news) and self.lease is not None:
+            num_new = self._num_read - self._num_read_at_request
+            is_stale = num_new * len(self.lease.readers) * _PROGRESS_UPDATES >= self.plan.spec.limit
+            if self._stock is not None and progress.welcome is not None:  # only a lease renews the bookmark
+                is_stale = num_new >= max(lead_steps, progress.welcome.sync_every) * step_size
+            is_low = 2 * len(self._leased) < lead or any(num_shards_wanted)
+            is_denied = is_waiting or (self._stock is not None and self.lease.is_scarce)
+            is_early = is_denied and not num_new and now < self._requested_at + _POLL_SECONDS
+            if is_early or not (is_low or is_stale):
+                return None
+        # Compare tokens rather than steps, because steps without tokens are never merged.
+        is_settled = all(own.accounted_tokens == progress.counters.tokens for own in progress.fragments)
+        self._num_requests += 1
+        self._requested_at, self._num_read_at_request, self._unleased = now, self._num_read, SpanSet()
+        self._request = DataRequest(
+            number=self._num_requests,
+            first_record=self._num_confirmed,
+            steps=self._records_from(self._num_confirmed),
+            held=tuple(SpanSet.of([*self._allotted, *self._leased, *(self._stock.spans if self._stock else ())])),
+            epoch_ends=self._new_ends(),
+            num_wanted=max(lead - len(self._leased), 0),
+            is_waiting=is_waiting,
+            is_settled=is_waiting and is_settled and progress.counters.steps == self.num_steps,
+            global_step=progress.clock.global_step,
+            num_shards_wanted=num_shards_wanted,
+            attempt=self._attempt if self.has_attempt else None,
+            faults=tuple(self._faults),
+        )
+        self._faults, self.has_news = [], False
+        return self._request
+
+    def _records_from(self, first: int) -> tuple[StepData, ...]:
+        self._num_sent = self._first_record + len(self._records)
+        return tuple(self._records[first - self._first_record :])
+
+    def _new_ends(self) -> tuple[int, ...]:
+        num_sent = self._num_ends_sent
+        self._num_ends_sent = len(self._epoch_ends)
+        return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
+
+    def _schedule_step(self, progress: int, global_step: int, warmup_steps: int, decay_steps: int) -> int:
+        """Return the learning rate scheduler step for a run that has read ``progress`` examples in total.
+
+        This is the step that a single learner would have reached. A warmup or final decay specified in steps keeps its
+        length, as it does under DDP, and the rest of the schedule is compressed to compensate.
+        """
+        if self.plan.spec.num_epochs is None:
+            return 0
+        step = self.spec.steps_until(progress)
+        total = self.spec.steps_until(self.plan.spec.limit)
+        if (warmup_steps or decay_steps) and global_step < step < total:
+            if global_step <= warmup_steps:
+                return global_step
+            rate = step / global_step  # steps of a single learner per global step
+            warmed_up_at, decays_at = rate * warmup_steps, total - rate * decay_steps
+            if step >= decays_at:
+                step = total - math.ceil((total - step) / rate)
+            else:
+                num_stable = total - warmup_steps - decay_steps
+                step = warmup_steps + int((step - warmed_up_at) * num_stable / (decays_at - warmed_up_at))
+        return max(min(step, total - 1), 0)
+
+
+def _own_share(lease: DataLease, learner_id: int, spec: DataSpec, used: SpanSet) -> Iterator[Span]:
+    """Yield the unassigned data ranges that this learner may read while it waits for the syncer to assign more.
+
+    Blocks are split round-robin so that learners do not read the same data while the syncer is down. A shared epoch is
+    read backwards to avoid the data that is still being assigned to connected learners. Streams are read forwards.
+    """
+    readers = sorted({*lease.readers, learner_id})
+    turn = readers.index(learner_id)
+    size = spec.block_size or spec.step_size
+    is_stream = spec.order == "stream"
+    for start, stop in lease.spare:
+        while start < stop:
+            epoch, (epoch_start, epoch_stop) = spec.epoch_at(start)
+            cut = min(stop, epoch_stop)
+            blocks = range(start - (start - epoch_start) % size, cut, size)
+            for block in blocks if is_stream or len(readers) == 1 else reversed(blocks):
+                if ((block - epoch_start) // size + epoch) % len(readers) == turn:
+                    yield from used.missing([(max(block, start), min(block + size, cut))])
+            start = cut
