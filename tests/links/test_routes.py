@@ -1,6 +1,7 @@
 """Tests for the way to the syncer: server names, moved syncers, probes and the data limit of TLS keys."""
 
 import contextlib
+import io
 import logging
 import socket
 import struct
@@ -18,7 +19,7 @@ from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port import acceptor, handshake, tls
 from hf_diloco.links.port.address_file import ADDRESS_FILE_VARIABLE, published_address
 from hf_diloco.links.port.inquiry import ask
-from hf_diloco.links.port.route import PROXY_VARIABLE, Proxy, proxy_for
+from hf_diloco.links.port.route import PROXY_VARIABLE, Proxy, ProxyError, proxy_for
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
@@ -129,3 +130,34 @@ def test_proxy_urls(monkeypatch):
             NetworkLearnerLink("run.example", 1, TOKEN, 0, "a")
         assert "sesam" not in str(caught.value)
         assert caught.value.__context__ is None
+
+
+@pytest.mark.parametrize("variable", ["NO_PROXY", "no_proxy"])
+def test_hosts_in_no_proxy_are_reached_directly(monkeypatch, variable):
+    monkeypatch.setenv(PROXY_VARIABLE, "http://proxy.example:3128")
+    monkeypatch.delenv("no_proxy", raising=False)
+    monkeypatch.setenv(variable, "run-syncer, .svc,*.Corp.example,,192.0.2.0/25,[fd00::1],0.2.200")
+    direct = ["run-syncer", "a.b.svc", "corp.example", "A.corp.example.", "192.0.2.7", "fd00::1"]
+    proxied = ["rerun-syncer", "svc.example", "megacorp.example", "192.0.2.200", "fd00::2"]
+    assert [host for host in direct + proxied if proxy_for(host)] == proxied
+    monkeypatch.setenv(variable, "*")
+    assert proxy_for("svc.example") is None
+
+
+def tunnel_after(reply, piece_bytes):
+    """Connect through an HTTP proxy whose reply arrives in pieces, and return the bytes that are left to read."""
+    stream = io.BytesIO(reply)
+    sock = mock.Mock(recv=lambda size: stream.read(min(size, piece_bytes)))
+    assert Proxy("http", "proxy.example", 80, "", "").connect("run.example", 1, lambda: sock) is sock
+    return stream.read()
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 20, 1000])
+def test_reply_of_a_proxy_is_read_exactly(piece_bytes):
+    assert tunnel_after(b"HTTP/1.1 200 OK\r\nProxy-Agent: example\r\n\r\ntunnel", piece_bytes) == b"tunnel"
+
+
+@pytest.mark.parametrize("reply", [b"", b"HTTP/1.1 200 OK\r\n", b"SSH-2.0\r\n\r\n"])
+def test_broken_reply_of_a_proxy_is_an_error(reply):
+    with pytest.raises(ProxyError, match="incomplete or is not HTTP"):
+        tunnel_after(reply, 1000)

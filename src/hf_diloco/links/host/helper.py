@@ -32,7 +32,7 @@ PARENT_POLL_SECONDS = 0.2
 _THREAD_STACK_BYTES = 8 << 20  # with less, deeply nested JSON can overflow the stack on Python 3.12 and later
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
-_SETTINGS = ("HF_DILOCO_PROXY", "HF_DILOCO_LOG_LEVEL")  # the variables that a helper reads
+_SETTINGS = ("HF_DILOCO_PROXY", "NO_PROXY", "no_proxy", "HF_DILOCO_LOG_LEVEL")  # the variables that a helper reads
 
 
 def begin(name: str) -> tuple[socket.socket, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
 import socket
 import time
@@ -35,6 +36,24 @@ class ProxyConfigError(ConfigError, JoinError):
     """Raised when the proxy setting cannot be used."""
 
 
+class _HttpProxySocket:
+    """A socket whose `recv` returns the whole head of an HTTP reply, because python-socks calls it only once."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self.sendall = sock.sendall
+        self.close = sock.close
+
+    def recv(self, max_bytes: int) -> bytes:
+        head = bytearray()
+        while not head.endswith((b"\n\r\n", b"\n\n")):
+            byte = self._sock.recv(1)  # whatever follows the head belongs to the tunnel
+            head += byte
+            if not byte or len(head) > max_bytes or not b"HTTP/".startswith(head[:5]):
+                raise ConnectionError("its reply is incomplete or is not HTTP")
+        return bytes(head)
+
+
 @dataclass(frozen=True)
 class Proxy:
     """An HTTP or SOCKS5 proxy. Its `str` and `repr` omit the credentials."""
@@ -57,16 +76,18 @@ class Proxy:
         except OSError as error:
             raise ProxyError(f"the proxy {self} is unreachable: {error.strerror or error}") from error
         kind = python_socks.ProxyType.HTTP if self.scheme == "http" else python_socks.ProxyType.SOCKS5
-        first_hop: Any = SimpleNamespace(connect=lambda **_: sock)  # makes the library use our socket
+        stream = _HttpProxySocket(sock) if self.scheme == "http" else sock
+        first_hop: Any = SimpleNamespace(connect=lambda **_: stream)  # makes the library use our socket
         client = python_socks.sync.Proxy(
             kind, self.host, self.port, self.username, self.password, rdns=True, forward=first_hop
         )
         try:
-            return client.connect(host, port)
+            client.connect(host, port)
         except (OSError, python_socks.ProxyError) as error:
             # A SOCKS server that fails to authenticate the client sends a reply without a code.
             is_reply = hasattr(error.__cause__, "error_code")
             raise self._explain(error, join_address(host, port), is_reply=is_reply) from error
+        return sock
 
     def _explain(self, error: Exception, where: str, *, is_reply: bool) -> ProxyError:
         code = getattr(error, "error_code", None)
@@ -85,14 +106,19 @@ class Proxy:
 
 
 def proxy_for(host: str) -> Proxy | None:
-    """Return the proxy for connections to ``host``, or None to connect directly, as for all loopback addresses.
+    """Return the proxy for connections to ``host``, or None for loopback addresses and the hosts in ``NO_PROXY``.
 
     Raises:
         ProxyConfigError: ``HF_DILOCO_PROXY`` is malformed.
     """
     text = os.environ.get(PROXY_VARIABLE, "").strip()
-    if not text or is_loopback(host):
+    if not text or is_loopback(host) or _is_exempt(host):
         return None
+    if text.lower().startswith("https://"):
+        raise ProxyConfigError(
+            f"{PROXY_VARIABLE} is not a proxy URL that hf-diloco supports. Use the proxy's http:// or socks5:// "
+            "address instead of https://. The connection to the syncer is encrypted inside the tunnel."
+        )
     with contextlib.suppress(ValueError):  # its message could quote the password
         url = urlsplit(text)
         username, password = unquote(url.username or ""), unquote(url.password or "")
@@ -106,6 +132,24 @@ def proxy_for(host: str) -> Proxy | None:
         f"{PROXY_VARIABLE} is not a proxy URL. Use http://HOST:PORT or socks5://HOST:PORT, optionally with "
         "USER:PASSWORD@ before the host. The credentials must be ASCII, with special characters percent-encoded."
     )
+
+
+def _is_exempt(host: str) -> bool:
+    """Return whether ``no_proxy`` or ``NO_PROXY`` has a wildcard, the host, its domain or its network."""
+    host = host.lower().rstrip(".")
+    listed = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")  # noqa: SIM112 (both spellings are in use)
+    return any(entry == "*" or _matches(host, entry) for entry in listed.lower().replace(",", " ").split())
+
+
+def _matches(host: str, entry: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return f".{host}".endswith(f".{entry.strip('*.')}")
+    try:
+        return address in ipaddress.ip_network(entry.strip("[]"), strict=False)
+    except ValueError:  # the entry is a name
+        return False
 
 
 def open_tcp(host: str, port: int, timeout: float, on_socket: OnSocket | None = None) -> tuple[socket.socket, float]:
