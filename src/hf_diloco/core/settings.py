@@ -147,7 +147,11 @@ class SyncerConfig:
     link_timeout_seconds: float = _setting(
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
     )
-    checkpoint_every_seconds: float = _setting(60.0, "Interval between the syncer's background checkpoints.")
+    checkpoint_every_seconds: float = _setting(
+        DefaultNumber(60),
+        "Interval between the syncer's background checkpoints. The default grows for a large model or a slow disk, so "
+        "that these checkpoints take at most a tenth of the time. Merges in between are kept in the journal.",
+    )
     keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
     save_every: int | None = _setting(
         None,

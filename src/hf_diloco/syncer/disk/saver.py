@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.syncer.admission import RunSpec
 from hf_diloco.syncer.disk.checkpoint import prune_checkpoints
@@ -28,6 +29,7 @@ logger = logging.getLogger(__name__)
 _WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
+_PAUSE_PER_WRITE = 9  # by default, so that checkpoints take a tenth of the time
 JOURNAL_BYTES_A_PARAMETER = 8  # the size of two fp32 copies
 _MIN_JOURNAL_BYTES = 64 << 20  # less replays in a moment, so a checkpoint would cost more than it saves
 
@@ -37,6 +39,13 @@ Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints
 def max_journal_bytes(num_parameters: float) -> float:
     """Return the size of a journal above which a checkpoint is due."""
     return max(JOURNAL_BYTES_A_PARAMETER * num_parameters, _MIN_JOURNAL_BYTES)
+
+
+def checkpoint_pause_seconds(config: SyncerConfig, write_seconds: float) -> float:
+    """Return the time from the end of a checkpoint that took ``write_seconds`` to the start of the next one."""
+    if isinstance(config.checkpoint_every_seconds, DefaultNumber):
+        return max(config.checkpoint_every_seconds, _PAUSE_PER_WRITE * write_seconds)
+    return config.checkpoint_every_seconds
 
 
 class Saver:
@@ -59,6 +68,7 @@ class Saver:
         self._earlier = earlier
         self._results: queue.SimpleQueue[Path | Exception] = queue.SimpleQueue()
         self._last_step = 0  # of the last checkpoint that was started
+        self._began_at = 0.0
         self._thread: threading.Thread | None = None
         self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
 
@@ -92,6 +102,7 @@ class Saver:
         """Start writing a checkpoint in the background. The previous one must have finished."""
         assert self._thread is None
         self._last_step = facts.outer_step
+        self._began_at = time.monotonic()
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
             target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True
@@ -112,10 +123,12 @@ class Saver:
             return None
         self._thread.join()
         self._thread = None
+        config, now = self._run_spec.config, time.monotonic()
+        write_seconds = now - self._began_at
         if isinstance(result, Exception):
-            self.due_at = time.monotonic() + min(_RETRY_SECONDS, self._run_spec.config.checkpoint_every_seconds)
+            self.due_at = now + min(max(_RETRY_SECONDS, write_seconds), checkpoint_pause_seconds(config, write_seconds))
             raise result
-        self.due_at = time.monotonic() + self._run_spec.config.checkpoint_every_seconds
+        self.due_at = now + checkpoint_pause_seconds(config, write_seconds)
         self._earlier = result
         return result
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -13,11 +14,12 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError, Setting
-from hf_diloco.syncer.disk.rollback import fallback_step
+from hf_diloco.syncer.disk.rollback import NUM_HOURLY, fallback_step
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.saved_run import History, SavedRun
 
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+_FP32_BYTES = 4
 
 
 def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
@@ -29,6 +31,31 @@ def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
 def state_bytes_per_parameter(config: SyncerConfig) -> int:
     """Return a shard's persistent memory use per parameter, in bytes."""
     return checkpoint_bytes_per_parameter(config) + (4 if config.on_arrival == "overwrite" else 0)
+
+
+def num_kept_checkpoints(config: SyncerConfig) -> int:
+    """Return how many checkpoints a shard keeps: the regular ones, those of ``save_every``, and the hourly ones."""
+    num_hourly = NUM_HOURLY if config.rollback_window_seconds else 0
+    return config.keep_checkpoints * (2 if config.save_every else 1) + num_hourly
+
+
+def required_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_index: int) -> int:
+    """Return the disk space that a shard needs in a long run, apart from the tape and any frozen parameters."""
+    num_owned = _num_owned_parameters(layout, config, shard_index)
+    own = num_owned * checkpoint_bytes_per_parameter(config)
+    journal = num_owned * _FP32_BYTES  # this much is kept for learners that are behind
+    kept = num_kept_checkpoints(config) * own + journal
+    if shard_index != COORDINATOR:
+        return kept + own  # a checkpoint is written before the oldest one is deleted
+    # With every fragment: the one that is being written, a sharded run's fallback, and the one that is being uploaded.
+    num_complete = 1 + (config.syncer_shards > 1) + bool(config.mirror)
+    exported = layout.num_parameters * _FP32_BYTES
+    return kept + num_complete * layout.num_parameters * checkpoint_bytes_per_parameter(config) + exported
+
+
+def _num_owned_parameters(layout: FragmentLayout, config: SyncerConfig, shard_index: int) -> int:
+    owned = fragments_of(shard_index, config.syncer_shards, layout.num_fragments)
+    return sum(layout.fragments[index].num_parameters for index in owned)
 
 
 def memory_limit_bytes() -> int:
@@ -52,8 +79,7 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
             f", but the model has only {layout.num_fragments} fragments. "
             f"Use --syncer-shards {layout.num_fragments} or fewer.",
         )
-    owned = fragments_of(shard_index, config.syncer_shards, layout.num_fragments)
-    num_parameters = sum(layout.fragments[index].num_parameters for index in owned)
+    num_parameters = _num_owned_parameters(layout, config, shard_index)
     who = "The syncer" if config.syncer_shards == 1 else f"Syncer shard {shard_index}"
     needed = num_parameters * state_bytes_per_parameter(config)
     limit = memory_limit_bytes()
@@ -64,13 +90,15 @@ def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: in
         )
     if new_directory is None:
         return
-    # A checkpoint is written before the previous one is deleted, and the coordinator's last one has every fragment.
-    num_written = layout.num_parameters if shard_index == COORDINATOR else num_parameters
-    needed = (num_parameters + num_written) * checkpoint_bytes_per_parameter(config)
+    needed = required_disk_bytes(layout, config, shard_index)
     if needed > (free := shutil.disk_usage(new_directory).free):
+        fewest = replace(config, keep_checkpoints=1, rollback_window_seconds=0.0)
+        remedy = "Free disk space or choose another directory."
+        if (least := required_disk_bytes(layout, fewest, shard_index)) < needed:
+            remedy += f" With --keep-checkpoints 1 --rollback-window-seconds 0, it needs {least / 1e9:,.2f} GB."
         raise ConfigError(
-            f"{who} needs at least {needed / 1e9:,.2f} GB of disk space for two checkpoints, but {new_directory} has "
-            f"{free / 1e9:,.2f} GB free. Free disk space or choose another directory."
+            f"{who} needs at least {needed / 1e9:,.2f} GB of disk space for the checkpoints that it keeps and writes, "
+            f"but {new_directory} has {free / 1e9:,.2f} GB free. {remedy}"
         )
 
 
