@@ -88,13 +88,14 @@ def test_old_host_stops_mirroring_after_a_restore(tmp_path):
     assert contents(tmp_path / "mirror") == before
 
 
+@pytest.mark.filterwarnings("ignore:.*is training a run that is neither")
 def test_running_learners_outlast_a_syncer_whose_mirror_is_not_mounted(tmp_path):
     world, enough = start(tmp_path)
     wait_until(lambda: world.syncer.status()["mirror_step"], "an upload")
     mirror = world.settings["mirror"]
     world.settings["mirror"] = str(tmp_path / "empty mount point")
     assert world.lose_disks() is None
-    world.resume()
+    world.restart_syncer()
     for learner_id in (0, 1):
         world.await_warning(f"Learner {learner_id} is training a run that is neither")
     world.settings["mirror"] = mirror

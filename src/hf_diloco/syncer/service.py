@@ -365,7 +365,7 @@ class Syncer:
 
     def _reject(self, learner_id: int, reason: str, *, is_run_lost: bool = False) -> None:
         if is_run_lost and self.config.mirror:  # a refusal is final, but the mirror may only be unmounted or mistyped
-            self._links.drop(learner_id, self.mirror.report_missing_run(learner_id, self._tape))
+            self._links.send([learner_id], ms.Notice(text=self.mirror.report_missing_run(learner_id, self._tape)))
             return
         logger.warning("[syncer] Rejected learner %d: %s", learner_id, reason)
         self._tape.record(events.Refusal(learner_id=learner_id, reason=reason))

@@ -135,9 +135,9 @@ class Mirror:
         """Warn that a running learner belongs to a run that was not found in the mirror, and return the warning."""
         text = (
             f"Learner {learner_id} is training a run that is neither in {self._directory.path} nor in the mirror "
-            f"{self._url}. It keeps training and reconnecting. If the mirror is not mounted or is mistyped, correct "
-            "that and restart the syncer with an empty --run-dir. If that run is lost, restart the syncer with "
-            "--mirror '', so that its learners save a checkpoint and exit."
+            f"{self._url}. It keeps training, but is not merged. If the mirror is not mounted or is mistyped, "
+            "correct that and restart the syncer with an empty --run-dir. If that run is lost, restart the syncer "
+            "with --mirror '', so that its learners save a checkpoint and exit."
         )
         self._warn(tape, text)
         return text
