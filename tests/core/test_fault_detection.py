@@ -193,6 +193,21 @@ def test_harder_data_is_examined_once(excess, measures):
     assert not rounds.actions
 
 
+@pytest.mark.parametrize("num_healthy_steps", [40, 300])
+def test_hard_data_does_not_hide_a_later_fault_for_good(num_healthy_steps):
+    rounds = settled().run(8, loss=with_excess(lambda step: 2, learner_id=0))
+    rounds.run(num_healthy_steps, loss=with_excess(lambda step: 0))
+    rounds.run(400 - num_healthy_steps, loss=with_excess(lambda step: 0.03 * (step - min(rounds.merged_at[1])) ** 2))
+    assert rounds.measures[-1] == (1, "exclude")
+    assert {who for who, _ in rounds.measures} == {1}
+
+
+def test_recurring_hard_data_is_examined_less_and_less_often():
+    rounds = settled(3).run(1800, loss=with_excess(lambda step: 3 * (step % 100 < 20)))
+    assert rounds.measures in ([(1, "reset")] * count for count in (1, 2, 3))
+    assert len(rounds.actions) < 0.01 * len(rounds.merged)
+
+
 def test_spike_of_the_global_model_and_easier_data_of_another_learner_are_no_faults():
     assert not settled().run(60, loss=lambda who, step: noisy(4 * step + who) + 20).actions
     assert not settled(2).run(60, loss=with_excess(lambda step: -1.5)).actions

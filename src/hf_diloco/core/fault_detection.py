@@ -37,6 +37,7 @@ _MIN_NOISE = 0.03  # relative to the learner's usual loss
 _ALLOWED_EXCESS, _MAX_EXCESS, _SUSPECT_EXCESS = 1.0, 4.0, 8.0  # in standard deviations: of one loss, and of their sum
 _TRIAL_INTERVALS = 2  # rounds per fragment in a first trial
 _LOSS_RISE = 0.5  # relative to the expected loss, above which a loss is high
+_ALLOWANCE_INTERVALS = 64  # rounds per fragment for which hard data explains high losses, the first time
 _LOSS_MARGIN = 0.25  # by which a loss is clearly higher than another
 
 
@@ -88,7 +89,28 @@ class _Peers(NamedTuple):
 
     loss: float  # the median of their latest losses
     rise: float  # the median of how far those are above their usual ones
-    explained: float  # the furthest that data has put a learner above that median
+    explained: float  # the furthest that data has recently put a learner above that median
+
+
+class _Allowance:
+    """How far above its peers a loss may be, because a trial has shown that the data can cause that.
+
+    It also hides a diverging learner, so it expires. Each later one lasts twice as long, so that a dataset with many
+    hard stretches causes few trials.
+    """
+
+    def __init__(self, num_rounds: int) -> None:
+        self.gap = 0.0
+        self._num_rounds = num_rounds
+        self._last_round = 0
+
+    def grant(self, gap: float, round_number: int) -> None:
+        if gap > self.gap:
+            self.gap, self._last_round = gap, round_number + self._num_rounds
+
+    def expire(self, round_number: int) -> None:
+        if self.gap and round_number > self._last_round:
+            self.gap, self._num_rounds = 0.0, 2 * self._num_rounds
 
 
 @dataclass
@@ -110,13 +132,13 @@ class _Losses:
     Merges keep pulling a diverging learner back, so its loss is only slightly too high, as it would be on harder data.
     A cumulative sum (CUSUM) of the excess finds such a rise, and a trial finds the cause. A learner whose updates are
     rejected keeps its own changes, which make a diverging loss much worse. It is then reset and tried again. A rise
-    that stays moderate, ends by itself or outlasts the reset is the data's, and is then allowed for all learners.
+    that stays moderate, ends by itself or outlasts the reset is the data's, and is allowed for all for a while.
     """
 
     def __init__(self) -> None:
         self.latest: float | None = None
         self.usual: float | None = None  # the median before the current rise, once there are enough values
-        self.explained = 0.0
+        self.explained = 0.0  # the gap to the peers that the last comparison has attributed to the data
         self.trial: _Trial | None = None
         self._is_new = False
         self._history: deque[float] = deque(maxlen=_NUM_LOSSES)
@@ -138,6 +160,7 @@ class _Losses:
     def compare(self, peers: _Peers, num_fragments: int) -> bool:
         """Examine the latest loss after a round. Return whether the last reset should not count against the learner."""
         is_excused = False
+        self.explained = 0.0
         if self._is_new and self.latest is not None:
             self._is_new = False
             if self.trial and self.trial.before:
@@ -158,7 +181,8 @@ class _Losses:
         if self.usual is None:
             self._accept()
             return
-        expected = max(self.usual + max(peers.rise, 0.0), peers.loss + peers.explained)
+        ordinary = max(self.usual + max(peers.rise, 0.0), peers.loss)
+        expected = max(ordinary, peers.loss + peers.explained)
         trial = self.trial
         if trial is None:
             excess = min((loss - expected) / self._noise, _MAX_EXCESS)  # one outlier is not a rise
@@ -166,6 +190,8 @@ class _Losses:
             if self._sum >= _SUSPECT_EXCESS:
                 self.trial = _Trial()
             elif self._sum <= 0:
+                if loss > ordinary + _MAX_EXCESS / 2 * self._noise:
+                    self._rising.pop()  # only the allowance covers it, so it must still stand out when that expires
                 self._accept()
         elif trial.high and loss < trial.halfway:
             self._accept()
@@ -192,7 +218,7 @@ class _Losses:
     def _accept(self) -> None:
         """Count the values of the current rise as usual, and end its trial."""
         if self.trial:
-            self.explained = max(self.explained, self._gap)
+            self.explained = self._gap
         self._history.extend(self._rising)
         self._rising.clear()
         self._sum, self._gap, self.trial = 0.0, 0.0, None
@@ -244,6 +270,7 @@ class FaultDetector:
         self._levels: dict[int, _Size] = {}  # by fragment, the usual size in its last round
         self._peaks: list[list[float]] = [[] for _ in range(num_fragments)]  # its two largest usual norms per step
         self._healthy: set[int] = set()  # the learners of the last round against which nothing is known
+        self._allowance = _Allowance(_ALLOWANCE_INTERVALS * num_fragments)
         self._num_rounds = self._num_undecided = 0
 
     @property
@@ -393,16 +420,18 @@ class FaultDetector:
         active = [(one.losses.latest, one.losses.usual) for one in self._active() if one.losses.latest is not None]
         if not active:
             return
+        self._allowance.expire(self._num_rounds)
         # The lower median: it takes a majority of higher losses to blame the global model.
         peers = _Peers(
             loss=statistics.median_low(latest for latest, _ in active),
             rise=statistics.median_low([latest - usual for latest, usual in active if usual is not None] or [0.0]),
-            explained=max(record.losses.explained for record in self._records.values()),
+            explained=self._allowance.gap,
         )
         for record in (sample.record for sample in samples):
             losses = record.losses
             if losses.compare(peers, len(self._peaks)):
                 record.num_resets = max(record.num_resets - 1, 0)
+            self._allowance.grant(losses.explained, self._num_rounds)
             if losses.trial and not losses.trial.before:
                 record.reason = (
                     f"its loss rose from {losses.usual:.3g} to {losses.latest:.3g}, while that of the other learners "
