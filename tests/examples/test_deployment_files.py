@@ -182,3 +182,11 @@ def test_accelerate_accepts_the_configs(path):
     assert args.use_fsdp == path.name.startswith("fsdp2")
     assert args.use_deepspeed == path.name.startswith("deepspeed")
     assert args.multi_gpu == path.name.startswith("multi_gpu")
+
+
+@pytest.mark.parametrize(("codes", "num_starts", "code"), [("137 1 0", 3, 0), ("2 0", 1, 2), ("1 " * 30, 20, 1)])
+def test_skypilot_restarts_the_syncer_only_if_that_may_help(codes, num_starts, code):
+    script = yaml.safe_load((EXAMPLES / "cluster" / "skypilot" / "syncer.yaml").read_text())["run"]
+    stand_ins = f"codes=({codes}); sleep() {{ :; }}; hf-diloco() {{ echo start; return ${{codes[index++]}}; }}\n"
+    done = subprocess.run(["bash", "-c", stand_ins + script], capture_output=True, text=True, check=False)
+    assert (done.stdout.count("start"), done.returncode) == (num_starts, code)

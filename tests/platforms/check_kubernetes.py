@@ -178,6 +178,16 @@ def test_mistakes_in_the_values_are_rejected(tools, values, message):
     assert message in render(tools, "a", {"image": "hf-diloco", **values}, fails=True)
 
 
+@pytest.mark.parametrize(("gpus", "flags"), [(0, []), (8, ["--gpus-per-learner=8"])])
+def test_learners_require_their_gpus_and_a_misconfigured_syncer_is_not_retried(tools, gpus, flags):
+    objects = render(tools, "a", {"image": "hf-diloco", "learners": {"gpus": gpus}})
+    jobs = {one["metadata"]["name"]: one["spec"] for one in objects if one["kind"] == "Job"}
+    command = jobs["a-learner-0"]["template"]["spec"]["containers"][0]["command"]
+    assert [word for word in command if word.startswith("--gpus")] == flags
+    rule = jobs["a-syncer"]["podFailurePolicy"]["rules"][-1]
+    assert (rule["action"], rule["onExitCodes"]["values"]) == ("FailJob", [2])
+
+
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
     kept = os.environ.get("TESTS_IMAGE_DIR")
@@ -189,9 +199,11 @@ def image(tmp_path_factory):
         shutil.rmtree(root)
 
 
-def test_image_runs_as_an_unprivileged_user(image):
+@pytest.mark.parametrize("user", [None, "2000:2000"])
+def test_image_runs_as_an_unprivileged_user(image, user):
     script = "id -u; touch /app/a /out/a /runs/a ~/a; rm /app/a /out/a /runs/a ~/a; hf-diloco --version"
-    assert call(*image.command(["sh", "-ec", script], image.user, {}, [])).startswith("1000\nhf-diloco ")
+    output = call(*image.command(["sh", "-ec", script], user or image.user, {}, []))
+    assert output.startswith(f"{2000 if user else 1000}\nhf-diloco ")
 
 
 def test_pods_fine_tune_through_a_preemption_and_a_new_syncer(image, tools, tmp_path, hub_environment):
@@ -203,9 +215,11 @@ def test_pods_fine_tune_through_a_preemption_and_a_new_syncer(image, tools, tmp_
     common = {**HUB_CACHE, "image": "hf-diloco", "script": ["/hub/train_classifier.py"]}
     (gate := tmp_path / "hub" / "gate").touch()
     syncer = {"shards": 2, "args": ["--expected-learners=2", "--link-timeout-seconds=30"]}
-    objects = render(tools, "a", common | {"syncer": syncer, "learners": {"count": 1}})
+    objects = render(tools, "a", common | {"syncer": syncer, "learners": {"count": 1, "gpus": 0}})
     objects += render(
-        tools, "b", common | {"syncer": {"address": "a-syncer:29600"}, "learners": {"count": 1, "firstId": 1}}
+        tools,
+        "b",
+        common | {"syncer": {"address": "a-syncer:29600"}, "learners": {"count": 1, "firstId": 1, "gpus": 0}},
     )
     with Cluster(image, objects, tmp_path, {"diloco-credentials": tmp_path / "credentials"}) as cluster:
         cluster.connect()

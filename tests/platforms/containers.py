@@ -49,7 +49,9 @@ class Image:
                     pass
                 case "ARG" | "ENV":
                     values = arguments if instruction == "ARG" else self.environment
-                    values.update(word.split("=", 1) for word in shlex.split(rest))
+                    expand = ["sh", "-c", f"printf '%s\\n' {rest}"]
+                    words = subprocess.check_output(expand, env=self.environment, text=True).splitlines()
+                    values.update(word.split("=", 1) for word in words)
                 case "USER":
                     self.user = rest
                 case "WORKDIR":

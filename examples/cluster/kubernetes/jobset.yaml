@@ -38,6 +38,18 @@ spec:
                 runAsUser: 1000
                 fsGroup: 1000
                 seccompProfile: {type: RuntimeDefault}
+              initContainers:
+                - name: require-gpus # without a usable driver, the script would train on the CPU
+                  image: registry.example/hf-diloco:latest
+                  command:
+                    - python3
+                    - -c
+                    - import torch; torch.cuda.init(); assert torch.cuda.device_count() == 8, "PyTorch needs 8 GPUs"
+                  resources:
+                    limits: {nvidia.com/gpu: 8}
+                  securityContext:
+                    allowPrivilegeEscalation: false
+                    capabilities: {drop: [ALL]}
               containers:
                 - name: learner
                   image: registry.example/hf-diloco:latest

@@ -8,8 +8,9 @@ resources:
   accelerators: {H100:8, H200:8, A100-80GB:8} # learners can use different GPUs
   use_spot: true
   job_recovery:
-    max_restarts_on_errors: 20
-    recover_on_exit_codes: [75] # a graceful stop does not count as an error
+    # Only after a graceful stop. `join` restarts a failed script itself, and max_restarts_on_errors would also rent
+    # GPUs again for a learner that was evicted or whose run has ended.
+    recover_on_exit_codes: [75]
 
 envs:
   HF_DILOCO_SYNCER: null # host:port
@@ -20,7 +21,8 @@ secrets:
   HF_DILOCO_TOKEN: null
 
 setup: |
-  pip install .
+  pip install -c constraints.txt .  # so that a replacement gets the same versions
 
 run: |
-  exec hf-diloco join "$HF_DILOCO_SYNCER" --stopped-exit-code 75 examples/pretrain_clm.py --output_dir out
+  exec hf-diloco join "$HF_DILOCO_SYNCER" --gpus-per-learner 8 --stopped-exit-code 75 \
+    examples/pretrain_clm.py --output_dir out

@@ -11,11 +11,21 @@ resources:
   use_spot: false
   ports: 29600
 
+envs:
+  MIRROR: "" # such as s3://bucket/run, from which a new instance restores the run
+
 secrets:
   HF_DILOCO_SYNCER_SECRET: null
 
 setup: |
-  pip install .
+  pip install -c constraints.txt . s3fs
 
 run: |
-  exec hf-diloco syncer --listen 0.0.0.0:29600 --run-dir ~/runs/a --expected-learners 4
+  trap 'exit 1' INT TERM  # a cancelled job is not restarted
+  for attempt in $(seq 20); do
+    code=0
+    hf-diloco syncer --listen 0.0.0.0:29600 --run-dir ~/runs/a --expected-learners 4 --mirror "$MIRROR" || code=$?
+    if [ "$code" -eq 0 ] || [ "$code" -eq 2 ]; then break; fi  # finished, or a wrong setting
+    sleep 10
+  done
+  exit "$code"

@@ -7,7 +7,8 @@ credentialsSecret: diloco-credentials
 script: [examples/quickstart.py, --output_dir=/out/model]
 
 # These apply to all pods, and have the format of a pod's fields.
-env: [] # such as HF_TOKEN, HF_DILOCO_PROXY or the mirror's credentials
+# With HF_DILOCO_PROXY, list this release's Services, such as run-syncer, in NO_PROXY.
+env: [] # such as HF_TOKEN or the mirror's credentials
 envFrom: []
 volumes: [] # such as datasets or a shared Hub cache
 volumeMounts: []
@@ -31,7 +32,7 @@ syncer:
   storage: {size: 200Gi, className: ""}
   resources:
     requests: {cpu: "8", memory: 64Gi}
-  shutdownSeconds: 300 # time to write a checkpoint and the model
+  shutdownSeconds: 300 # time to write a checkpoint and the model, and to upload the checkpoint to a mirror
   jobLabels: {}
   nodeSelector: {}
   tolerations: []
@@ -40,13 +41,14 @@ learners:
   count: 2
   # The id of the first learner. Default: 0. Required with syncer.address, because ids are unique in a run.
   firstId: null
-  gpus: 1 # per learner, with one process on each
+  gpus: 1 # per learner, with one process on each. A pod that finds fewer fails. Use 0 to train on CPUs.
   gpuResource: nvidia.com/gpu
   # Options of `hf-diloco join`, such as [--accelerate-config=examples/configs/fsdp2.yaml].
   args: []
   # Time from SIGTERM to SIGKILL. GKE gives spot pods 15 s by default. Half of it is for merging the last steps.
   noticeSeconds: 15
   # A learner's Job fails if no syncer answers for this long, as after the end of the run.
+  # With a mirror, allow for the download of one checkpoint, during which a restored syncer does not answer.
   joinTimeoutSeconds: 1800
   # With a size, /out is persistent, and a replacement can resume the inner optimizer from its checkpoint.
   storage: {size: "", className: ""}

@@ -18,6 +18,9 @@
 {{- $join := list "hf-diloco" "join" $address (printf "--learner-id=%d" $id) "--state-dir=/out/hf-diloco"
   (printf "--shutdown-seconds=%d" (sub $notice 2)) "--stopped-exit-code=75" "--no-syncer-exit-code=69"
 }}
+{{- if $learners.gpus }}
+{{- $join = append $join (printf "--gpus-per-learner=%d" (int $learners.gpus)) }}
+{{- end }}
 {{- include "hf-diloco.job" (dict
   "values" $.Values "release" $.Release.Name "name" (printf "%s-learner-%d" $.Release.Name $id) "role" "learner"
   "settings" $learners "command" (concat $join $learners.args $.Values.script) "env" $env "resources" $resources
