@@ -32,6 +32,12 @@ SCHEMES = ("http", "socks5")
 TRAIN = Path(__file__).parents[1] / "platforms" / "train_counting.py"
 
 
+@pytest.fixture(autouse=True)
+def no_exemptions(monkeypatch):
+    for name in ("NO_PROXY", "no_proxy"):
+        monkeypatch.setenv(name, "")
+
+
 def free_port(host):
     with socket.create_server((host, 0)) as probe:
         return probe.getsockname()[1]

@@ -3,6 +3,7 @@
 import itertools
 import json
 import shutil
+import tarfile
 import threading
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,7 +22,7 @@ from hf_diloco.syncer.disk.tape import read_tape
 from hf_diloco.syncer.mirror import background
 from hf_diloco.syncer.mirror.ownership import owner_path
 from hf_diloco.syncer.mirror.restore import open_mirror, restore_if_empty
-from hf_diloco.syncer.mirror.store import Store
+from hf_diloco.syncer.mirror.store import Store, checksum_of
 from hf_diloco.syncer.mirror.upload import MirrorTakenError, Uploader
 
 pytestmark = pytest.mark.fast
@@ -379,3 +380,17 @@ def test_request_that_hangs_is_reported(run, monkeypatch):
     answered.set()
     assert mirror.finish(is_finished=False) is None
     assert ["for over an hour" in warning for warning in warnings] == [True]
+
+
+def test_mirror_of_release_0_4_is_restored_and_continued(tmp_path):
+    with tarfile.open(Path(__file__).parents[2] / "releases" / "aed0e0f" / "mirror.tar.gz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    url = str(tmp_path / "mirror")
+    _, manifest = next(Store(url).manifests())
+    tensors = {name: checksum for name, checksum in manifest.files.items() if name.endswith(".safetensors")}
+    assert tensors
+    for name in ("restored", "restored again"):
+        directory = RunDirectory(tmp_path / name)
+        assert restore_if_empty(directory, url) == manifest.outer_step > 0
+        assert {name: checksum_of(directory.path / name) for name in tensors} == tensors
+        assert background.Mirror(SyncerConfig(mirror=url), directory).finish(is_finished=False) is None
