@@ -10,6 +10,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from hf_diloco._deprecated import MovedModuleFinder
+from hf_diloco.libraries import private_names as _private_names
 
 __version__ = "0.5.0"
 
@@ -57,5 +58,6 @@ sys.meta_path.append(MovedModuleFinder())
 
 def __getattr__(name: str) -> Any:
     if name in _HOMES:
-        return getattr(importlib.import_module(_HOMES[name]), name)
+        with _private_names():
+            return getattr(importlib.import_module(_HOMES[name]), name)
     raise AttributeError(f"module 'hf_diloco' has no attribute {name!r}")

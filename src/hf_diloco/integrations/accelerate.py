@@ -27,6 +27,7 @@ from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
+from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
 
 logger = logging.getLogger(__name__)
@@ -115,6 +116,8 @@ class DiLoCo:
         length = given_length(accelerator, dataloader, (plugin.syncer and plugin.epochs) or own_epochs, steps)
         # A loop that shards its data and counts steps may track its own data position, which cannot be overridden.
         manages_data = num_shards_of(plugin) is not None and length.num_epochs is None and distribute_data is None
+        with private_names():
+            phases = fixed_phases(accelerator, scheduler)
         self._setup = LoopSetup(
             accelerator=accelerator,
             plugin=plugin,
@@ -124,7 +127,7 @@ class DiLoCo:
             length=length,
             distributes=wants_distribution(distribute_data) and dataloader is not None and not manages_data,
             scheduler=scheduler,
-            phases=fixed_phases(accelerator, scheduler),
+            phases=phases,
             processing_class=processing_class,
             save_checkpoint=save_checkpoint,
             evaluate=evaluate,
@@ -133,7 +136,8 @@ class DiLoCo:
         self._session: LoopSession | None = None  # the current or most recent `with` block's session
         self._loaded: dict[str, int] = {}  # checkpoint state for the next `with` block
         self._cleanup = Hooks()
-        self._register()
+        with private_names():
+            self._register()
         if not plugin.syncer:
             logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
             return
@@ -151,7 +155,8 @@ class DiLoCo:
         if not self._plugin.syncer:
             return self
         setup = self._setup
-        session = LoopSession(setup, self._loaded)
+        with private_names():
+            session = LoopSession(setup, self._loaded)
         with Hooks() as cleanup:
             cleanup.callback(session.close)
             warn_if_stuck(setup.scheduler, stacklevel=2)

@@ -18,6 +18,7 @@ from hf_diloco.integrations.trainer.adapter import TrainerAdapter, put_first
 from hf_diloco.integrations.trainer.checkpoints import load_all
 from hf_diloco.integrations.trainer.foreign_loop import ForeignLoop
 from hf_diloco.integrations.trainer.stack import resumed_from, trainer_above
+from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
 
 logger = logging.getLogger(__name__)
@@ -104,11 +105,12 @@ class DiLoCoCallback(TrainerCallback):
         """Join the run, and block until it starts."""
         if not self._plugin.syncer:
             return
-        if adapter := self._adapter(state) or self._adapt_late(args):
-            _check_alone(adapter.trainer)
-            adapter.begin(kwargs, self._make_link)
-        else:
-            self._foreign.begin(args, state, kwargs, self._make_link)
+        with private_names():
+            if adapter := self._adapter(state) or self._adapt_late(args):
+                _check_alone(adapter.trainer)
+                adapter.begin(kwargs, self._make_link)
+            else:
+                self._foreign.begin(args, state, kwargs, self._make_link)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Send local updates to the syncer and apply any global updates that have arrived."""

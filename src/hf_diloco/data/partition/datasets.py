@@ -16,6 +16,7 @@ import torch
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.assignment import shard_mask, shard_positions
 from hf_diloco.errors import ConfigError
+from hf_diloco.libraries import private_names
 
 logger = logging.getLogger(__name__)
 
@@ -120,10 +121,11 @@ def data_seed(seed: int, learner_id: int, from_step: int = 0) -> int:
 
 def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool) -> Any:
     if isinstance(dataset, datasets.IterableDataset):
-        # Imported here so that a change in the internals of datasets can only affect streams.
-        from hf_diloco.data.partition.streams import shard_stream
+        with private_names():
+            # Imported here so that a change in the internals of datasets can only affect streams.
+            from hf_diloco.data.partition.streams import shard_stream
 
-        return dataset if num_shards == 1 else shard_stream(dataset, num_shards, shard, by_files=by_files)
+            return dataset if num_shards == 1 else shard_stream(dataset, num_shards, shard, by_files=by_files)
     if by_files:
         raise ConfigError(
             f"by_files=True needs a datasets.IterableDataset, got {type(dataset).__name__}. Remove by_files, or load "

@@ -19,6 +19,7 @@ from hf_diloco.integrations.shared.joined import mark_joined as mark_joined
 from hf_diloco.integrations.shared.lookahead import chosen_stage, joins_later, trains_later
 from hf_diloco.integrations.shared.refusals import reject as reject
 from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
+from hf_diloco.libraries import private_names
 from hf_diloco.processes.target import ATTACHED, NO_ATTACH
 
 if TYPE_CHECKING:
@@ -162,7 +163,8 @@ def install() -> None:
 def program() -> Iterator[None]:
     """Context manager that leaves the run permanently if the wrapped script exits successfully before the run ends."""
     try:
-        yield
+        with private_names():
+            yield
     except SystemExit as error:
         if not error.code:
             _after_success()

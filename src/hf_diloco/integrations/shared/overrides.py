@@ -10,6 +10,8 @@ from contextlib import ExitStack
 from types import MethodType
 from typing import Any
 
+from hf_diloco.libraries import private_names
+
 
 class Override:
     """Patches a method so that ``target.<name>(...)`` calls ``wrapper(original, ...)`` until the patch is removed.
@@ -30,7 +32,8 @@ class Override:
             weakref.WeakMethod(wrapper) if inspect.ismethod(wrapper) else lambda: wrapper
         )
         self._previous = vars(target).get(name)
-        current = getattr(target, name)
+        with private_names(name):
+            current = getattr(target, name)
         if isinstance(target, type):
 
             @functools.wraps(current)
@@ -60,7 +63,8 @@ class Override:
 
     def _call(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         wrapper = self._wrapper()
-        return wrapper(original, *args, **kwargs) if wrapper else original(*args, **kwargs)
+        with private_names():
+            return wrapper(original, *args, **kwargs) if wrapper else original(*args, **kwargs)
 
 
 class Hooks(ExitStack):

@@ -137,7 +137,7 @@ def proxy_for(host: str) -> Proxy | None:
 def _is_exempt(host: str) -> bool:
     """Return whether ``no_proxy`` or ``NO_PROXY`` has a wildcard, the host, its domain or its network."""
     host = host.lower().rstrip(".")
-    listed = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")  # noqa: SIM112 (both spellings are in use)
+    listed = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
     return any(entry == "*" or _matches(host, entry) for entry in listed.lower().replace(",", " ").split())
 
 

@@ -1,0 +1,71 @@
+"""Explains the errors that arise when a new release of a library lacks a private name that hf-diloco uses."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from types import ModuleType
+
+from hf_diloco.errors import UnsupportedError
+
+TESTED_VERSIONS = {  # as in constraints.txt
+    "accelerate": "1.16.0",
+    "datasets": "5.2.0",
+    "deepspeed": "0.19.8",
+    "peft": "0.21.2",
+    "torch": "2.13.0",
+    "transformers": "5.27.1",
+}
+
+# Errors about other names are left alone, because they may come from the user's code.
+_ATTRIBUTES = {
+    "accelerate": (
+        "_custom_objects", "_dataloaders", "_drop_last", "_goes_first", "_models", "_optimizers", "_schedulers",
+        "ddp_handler",
+    ),
+    "datasets": (
+        "_distributed", "_ex_iterable", "_init_state_dict", "_starting_state_dict", "_state_dict", "ex_iterable",
+        "ex_iterables", "generate_examples_fn", "generate_tables_fn", "kwargs", "probabilities", "stopping_strategy",
+    ),
+    "torch": (
+        "_device_types", "_get_backend", "_non_persistent_buffers_set", "_parameters", "_schedulers",
+        "_set_worker_signal_handlers",
+    ),
+    "transformers": ("_save_checkpoint",),
+}  # fmt: skip
+_MODULES = ("datasets.iterable_dataset", "torch.nn.modules.batchnorm", "torch.utils.data._utils")
+
+
+@contextlib.contextmanager
+def private_names(*patched: str) -> Iterator[None]:
+    """Raise ``UnsupportedError`` if the block misses a private name of a library, or one of the names ``patched``."""
+    try:
+        yield
+    except ImportError as error:
+        if error.name is not None and error.name.startswith(_MODULES):
+            raise _unsupported(error.name.partition(".")[0], error) from error
+        raise
+    except AttributeError as error:
+        for library in _libraries_of(error.obj):
+            if error.name in (*patched, *_ATTRIBUTES.get(library, ())):
+                raise _unsupported(library, error) from error
+        raise
+
+
+def _libraries_of(owner: object) -> list[str]:
+    """Return the tested libraries that define a module, or the classes of an object."""
+    if isinstance(owner, ModuleType):
+        modules = [owner.__name__]
+    else:
+        modules = [base.__module__ for base in (owner if isinstance(owner, type) else type(owner)).__mro__]
+    return [library for module in modules if (library := module.partition(".")[0]) in TESTED_VERSIONS]
+
+
+def _unsupported(library: str, error: Exception) -> UnsupportedError:
+    from importlib.metadata import version  # too slow for `import hf_diloco`
+
+    tested = TESTED_VERSIONS[library]
+    return UnsupportedError(
+        f"{library} {version(library)} lacks a name that hf-diloco uses: {error}. hf-diloco is tested with {library} "
+        f"{tested}. Run `pip install {library}=={tested}`, or upgrade hf-diloco."
+    )
