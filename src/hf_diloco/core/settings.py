@@ -303,7 +303,7 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
 
 def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Unset the waits that releases up to 0.4 stored as their defaults, so that they follow the step time."""
-    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0}
+    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0, "checkpoint_every_seconds": 60.0}
     return {name: None if value == former_defaults.get(name) else value for name, value in stored.items()}
 
 
