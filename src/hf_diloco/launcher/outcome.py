@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps, tokens_line
+from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.syncer.disk.status_file import Status
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
@@ -73,6 +74,7 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     lines = [local_save_warning(result.local_saves)] if result.local_saves else []
     if num_skipped(status):
         lines += [f"Some data was skipped: {dataset}" for dataset in status.coverage]
+    lines += waste_warnings(status)
     if not result.finished:
         return lines
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]

@@ -27,6 +27,7 @@ from hf_diloco.monitoring.formatting import (
     start_gate,
     steps_line,
     tokens_line,
+    waste_lines,
     word,
 )
 from hf_diloco.monitoring.periodic import PeriodicStatus
@@ -116,6 +117,7 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []
+    below += [Text(line, "yellow") for line in waste_lines(status)]
     if footer and status.state not in OVER:
         below.append(Text(footer, "dim"))
     return Constrain(Group(head, *(Text(line) for line in lines if line), Text(), *below), _WIDTH)

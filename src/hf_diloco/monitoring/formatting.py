@@ -13,7 +13,8 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike, as_status
+from hf_diloco.monitoring.waste import waste_warnings
+from hf_diloco.syncer.disk.status_file import OVER, LearnerStatus, Status, StatusLike, as_status
 
 _MAX_NAMES = 4
 _MAX_COLUMNS = 120
@@ -52,7 +53,7 @@ def brief_lines(status: Status) -> list[str]:
 
 def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
     headline = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
-    lines = [" · ".join(headline), *(f"  {line}" for line in details if line)]
+    lines = [" · ".join(headline), *(f"  {line}" for line in (*details, *waste_lines(status)) if line)]
     wrapper = textwrap.TextWrapper(_MAX_COLUMNS, subsequent_indent="    ", break_on_hyphens=False)
     return [part for line in lines for part in wrapper.wrap(line)]
 
@@ -126,6 +127,11 @@ def departed_line(status: Status) -> str:
     """Summarize the learners that left so long ago that the status no longer lists them."""
     merged = f"{count(status.departed_tokens_merged)} tokens merged"
     return f"and {count(status.departed_learners)} more that left earlier: {merged}" if status.departed_learners else ""
+
+
+def waste_lines(status: Status) -> list[str]:
+    """Say why machines are wasted. Once the run is over, its summary does."""
+    return [] if status.state in OVER else [word(warning, 400) for warning in waste_warnings(status)]
 
 
 def few_merges(status: Status) -> str:

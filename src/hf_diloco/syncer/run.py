@@ -42,6 +42,7 @@ from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.evaluation import EvaluationSchedule
 from hf_diloco.syncer.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.hangs import Hangs
+from hf_diloco.syncer.health import RunHealth
 from hf_diloco.syncer.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
 from hf_diloco.syncer.initialization import InitialModel
 from hf_diloco.syncer.mirror.background import Mirror
@@ -90,6 +91,7 @@ class RunCoordinator:
         self.ancestry = Ancestry()
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape, run_directory.path)
+        self._health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
         self._evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
@@ -348,6 +350,7 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
+            self._health.record_merge(merge, self.rounds.members.values(), time.monotonic())
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
     def _perform(self, actions: Iterable[Action]) -> None:
@@ -487,6 +490,7 @@ class RunCoordinator:
         steps_per_second = self.ledger.rate("steps", self.outer_step, now)
         steps_left = self.run_spec.config.total_steps - self.outer_step
         status = self.ledger.status(members, now)
+        self._health.describe(status)
         status.coverage = self.data.coverage()
         for learner in status.learners:
             if (reason := self._evictions.reasons.get(learner.learner_id)) is not None:

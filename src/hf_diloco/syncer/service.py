@@ -289,12 +289,12 @@ class Syncer:
             self._run = self._reopen(hello)
         if self._run is None:
             if any(version.incarnation for version in hello.held):
-                self._reject(
+                self._reject_other_run(
                     learner_id,
+                    hello,
                     f"This learner has trained to step {hello.global_step}, but the syncer has no checkpoint to resume "
                     "from. Start the syncer with that run's --run-dir or --mirror, or begin a new run with a command "
                     "that resumes from the learner's checkpoint.",
-                    is_run_lost=True,
                 )
                 return
             if problem := num_fragments_error(self.config, hello):
@@ -307,7 +307,10 @@ class Syncer:
                 self._reject(learner_id, str(error))
                 return
         if refusal := self._run.refusal_by_history(hello):
-            self._reject(learner_id, refusal.reason, is_run_lost=refusal.is_run_lost)
+            if refusal.is_run_lost:
+                self._reject_other_run(learner_id, hello, refusal.reason)
+            else:
+                self._reject(learner_id, refusal.reason)
         elif rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
             learner_id, hello
         ):
@@ -359,10 +362,14 @@ class Syncer:
         run.tick()
         return run
 
-    def _reject(self, learner_id: int, reason: str, *, is_run_lost: bool = False) -> None:
-        if is_run_lost and self.config.mirror:  # a refusal is final, but the mirror may only be unmounted or mistyped
+    def _reject_other_run(self, learner_id: int, hello: ms.Hello, reason: str) -> None:
+        if self.config.mirror and any(version.incarnation for version in hello.held):
+            # A refusal would end this running learner, although the mirror may only be unmounted or mistyped.
             self._links.send([learner_id], ms.Notice(text=self.mirror.report_missing_run(learner_id, self._tape)))
-            return
+        else:
+            self._reject(learner_id, reason, is_run_lost=True)
+
+    def _reject(self, learner_id: int, reason: str, *, is_run_lost: bool = False) -> None:
         logger.warning("[syncer] Rejected learner %d: %s", learner_id, reason)
         self._tape.record(events.Refusal(learner_id=learner_id, reason=reason))
         self._links.send([learner_id], ms.Refused(reason=reason, is_run_lost=is_run_lost))

@@ -118,6 +118,9 @@ class Status(Struct, kw_only=True):
     pid: int | None = None
     time: Annotated[float | None, _help("Unix time of this status.")] = None
     written_at: Annotated[float | None, _help("Unix time of the last status of an unresponsive syncer.")] = None
+    participation: Annotated[float | None, _help("Share of the training learners that recent merges included.")] = None
+    participation_warning: str | None = None  # the cause and the remedy, if the share since the syncer started is low
+    loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
 
     @property
     def is_behind(self) -> bool:

@@ -129,7 +129,7 @@ class Store:
                 entries = self._files.ls(path, detail=True)  # unlike `find`, this does not ignore errors
             except FileNotFoundError:
                 return {}
-        sizes = {}
+        sizes: dict[str, int] = {}
         for entry in entries:
             if entry["name"].rstrip("/") == path:  # an object that stands for the directory itself
                 continue
