@@ -58,6 +58,10 @@ def test_running_learners_finish_the_restored_run(tmp_path, before, after):
     assert Syncer(SyncerConfig(**world.settings), world.hub, copy).has_ended
     assert contents(copy.model) == contents(world.directory.model)
 
+    (tmp_path / "mirror" / "model" / "model.safetensors").unlink()
+    restore_if_empty(copy := RunDirectory(tmp_path / "without a model"), world.settings["mirror"])
+    torch.testing.assert_close(load_file(copy.model / "model.safetensors"), mirrored, rtol=0, atol=0)
+
 
 def test_outage_of_the_store_does_not_stop_training(tmp_path):
     (tmp_path / "mirror").write_text("not a directory")

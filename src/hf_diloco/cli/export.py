@@ -30,9 +30,8 @@ def export(
         raise ConfigError(f"{out} is a file. Specify a directory.")
     _check_replaceable(directory, out, force)
 
-    from hf_diloco.syncer.accounting import Account
     from hf_diloco.syncer.disk.saved_run import latest_run, run_at_step
-    from hf_diloco.syncer.export import export_model, run_facts
+    from hf_diloco.syncer.export import export_checkpoint
 
     found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint)
     if found is None and not directory.has_run:
@@ -43,15 +42,7 @@ def export(
             "learner has joined."
         )
     outer_step = found.facts.outer_step
-    facts = run_facts(
-        found.run_spec.config,
-        [Account(**values) for values in found.facts.accounts],
-        outer_step=outer_step,
-        num_merges=found.facts.num_merges,
-        num_participants=found.facts.num_participants,
-        coverage=found.facts.coverage,
-    )
-    if notice := export_model(found.lazy_tensors(), found.constants, found.checkpoint.files, out, facts):
+    if notice := export_checkpoint(found, out):
         typer.echo(f"Warning: {notice}", err=True)
     typer.echo(f"Exported the model at step {outer_step} to {out}")
 

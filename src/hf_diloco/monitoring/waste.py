@@ -16,7 +16,7 @@ def waste_warnings(status: Status) -> list[str]:
 def _lost_tokens_warning(status: Status) -> str:
     """Return the main cause and its remedy if few tokens were merged. Tokens that are still pending do not count."""
     tokens = status.tokens
-    if not tokens.lost or status.outer_step < _MIN_INTERVALS * (status.sync_every or 1):
+    if not tokens.lost or status.sync_every is None or status.outer_step < _MIN_INTERVALS * status.sync_every:
         return ""
     if (share := tokens.merged / (tokens.merged + tokens.lost)) >= _LOW_SHARE:
         return ""

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.accounting import Account
 from hf_diloco.syncer.disk.checkpoint import check_plain_name, replace_directory
+from hf_diloco.syncer.disk.saved_run import SavedRun
 from hf_diloco.syncer.model_card import model_card, run_facts
 from hf_diloco.syncer.weight_files import write_weights
 
@@ -82,6 +84,19 @@ def export_model(
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
     return " ".join(filter(None, notices)) or None
+
+
+def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
+    """Export the model of a checkpoint. See :func:`export_model`."""
+    facts = run_facts(
+        saved.run_spec.config,
+        [Account(**values) for values in saved.facts.accounts],
+        outer_step=saved.facts.outer_step,
+        num_merges=saved.facts.num_merges,
+        num_participants=saved.facts.num_participants,
+        coverage=saved.facts.coverage,
+    )
+    return export_model(saved.lazy_tensors(), saved.constants, saved.checkpoint.files, out, facts)
 
 
 def _shapes(tensors: Mapping[str, Tensor]) -> Shapes:

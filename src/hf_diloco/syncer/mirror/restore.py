@@ -62,6 +62,7 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
                 from hf_diloco.syncer.continuation import commit_restore  # loads torch, which takes seconds
 
                 commit_restore(staging, store.claim(directory).generation_number)
+                _export_missing_model(RunDirectory(staging, create=False))
                 _move_into_place(staging, directory)
                 return manifest.outer_step
     except OSError as error:
@@ -104,8 +105,6 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
             logger.warning("Restored %d of %d files.", len(wanted), len(manifest.files))
     if all(store.download(name, staging / name, checksum) for name, checksum in model.items()):
         wanted |= model
-    else:
-        logger.warning("The mirror's model is incomplete. `hf-diloco export` writes it from the restored run.")
     for path in sorted(staging.rglob("*"), reverse=True):  # files before their directories
         if path.is_file() and str(path.relative_to(staging)) not in wanted:
             path.unlink()  # left by an attempt with another copy
@@ -114,6 +113,19 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
         else:
             flush(path)
     return True
+
+
+def _export_missing_model(download: RunDirectory) -> None:
+    """Export the model of a finished run whose mirror lacked it, because no syncer runs for such a run."""
+    if download.model.exists() or not download.status.exists():  # only a finished run's copy has a status
+        return
+    from hf_diloco.syncer.disk.saved_run import latest_run  # these load torch
+    from hf_diloco.syncer.export import export_checkpoint
+
+    saved = latest_run(download)
+    assert saved is not None
+    if notice := export_checkpoint(saved, download.model):
+        logger.warning("%s", notice)
 
 
 def _move_into_place(staging: Path, directory: RunDirectory) -> None:
