@@ -45,10 +45,9 @@ learners:
   gpuResource: nvidia.com/gpu
   # Options of `hf-diloco join`, such as [--accelerate-config=examples/configs/fsdp2.yaml].
   args: []
-  # Time from SIGTERM to SIGKILL. GKE gives spot pods 15 s by default. Half of it is for merging the last steps.
+  # Time from SIGTERM to SIGKILL. GKE gives spot pods 15 s by default. The learner sends and saves in this time.
   noticeSeconds: 15
   # A learner's Job fails if no syncer answers for this long, as after the end of the run.
-  # With a mirror, allow for the download of one checkpoint, during which a restored syncer does not answer.
   joinTimeoutSeconds: 1800
   # With a size, /out is persistent, and a replacement can resume the inner optimizer from its checkpoint.
   storage: {size: "", className: ""}
