@@ -151,7 +151,11 @@ class SyncerConfig:
     link_timeout_seconds: float = _setting(
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
     )
-    checkpoint_every_seconds: float = _setting(60.0, "Interval between the syncer's background checkpoints.")
+    checkpoint_every_seconds: float = _setting(
+        DefaultNumber(60),
+        "Interval between the syncer's background checkpoints. The default grows for a large model or a slow disk, so "
+        "that these checkpoints take at most a tenth of the time. Merges in between are kept in the journal.",
+    )
     keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
     save_every: int | None = _setting(
         None,
@@ -318,7 +322,7 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
 
 def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Unset the waits that releases up to 0.4 stored as their defaults, so that they follow the step time."""
-    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0}
+    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0, "checkpoint_every_seconds": 60.0}
     return {name: None if value == former_defaults.get(name) else value for name, value in stored.items()}
 
 

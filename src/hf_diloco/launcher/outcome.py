@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps, tokens_line
+from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.syncer.disk.status_file import Status
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
@@ -75,6 +76,7 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
         lines += [f"Some data was skipped: {dataset}" for dataset in status.coverage]
     if status.overlap and status.overlap.unexplained:
         lines.append(status.overlap.warning())
+    lines += waste_warnings(status)
     if not result.finished:
         return lines
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]

@@ -16,6 +16,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.assignment import shard_positions
 from hf_diloco.data.partition.iterables import IterablePartition
 from hf_diloco.errors import ConfigError
+from hf_diloco.libraries import private_names
 
 logger = logging.getLogger(__name__)
 
@@ -125,10 +126,11 @@ def _select_shard(dataset: Any, num_shards: int, shard: int, by_files: bool, by_
             " Remove by_content, and seed any shuffle that comes before shard_dataset."
         )
     if isinstance(dataset, datasets.IterableDataset):
-        # Imported here so that a change in the internals of datasets can only affect streams.
-        from hf_diloco.data.partition.streams import shard_stream
+        with private_names():
+            # Imported here so that a change in the internals of datasets can only affect streams.
+            from hf_diloco.data.partition.streams import shard_stream
 
-        return dataset if num_shards == 1 else shard_stream(dataset, num_shards, shard, by_files=by_files)
+            return dataset if num_shards == 1 else shard_stream(dataset, num_shards, shard, by_files=by_files)
     if by_files:
         raise ConfigError(
             f"by_files=True needs a datasets.IterableDataset, got {type(dataset).__name__}. Remove by_files, or load "

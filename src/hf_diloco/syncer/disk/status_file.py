@@ -106,7 +106,7 @@ class Status(Struct, kw_only=True):
     evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
     best_evaluation: tuple[int, float] | None = None
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
-    mirror_age_seconds: Annotated[float | None, _help("Age of the newest copy in the mirror.")] = None
+    mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None
     mirror_error: str | None = None  # why the last upload failed
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
     overlap: Overlap | None = None  # measured on a sample of the trained examples
@@ -120,6 +120,9 @@ class Status(Struct, kw_only=True):
     pid: int | None = None
     time: Annotated[float | None, _help("Unix time of this status.")] = None
     written_at: Annotated[float | None, _help("Unix time of the last status of an unresponsive syncer.")] = None
+    participation: Annotated[float | None, _help("Share of the training learners that recent merges included.")] = None
+    participation_warning: str | None = None  # the cause and the remedy, if the share since the syncer started is low
+    loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
 
     @property
     def is_behind(self) -> bool:
