@@ -78,7 +78,12 @@ class DiLoCoPlugin:
     join_timeout_seconds: float = _setting(60.0, "How long to retry the first connection to the syncer.")
     lost_timeout_seconds: float = _setting(600.0, "How long a finished learner waits for an unreachable syncer.")
     drain_seconds: float = _setting(
-        10.0, "How long a learner that leaves early (SIGTERM, early stopping) waits for its updates to be merged."
+        10.0,
+        "How long a learner that leaves early waits for its updates to be merged. After SIGTERM, it then saves a "
+        "checkpoint, and keeps sending for as long as shutdown_seconds allows.",
+    )
+    shutdown_seconds: float | None = _setting(
+        None, "Time from SIGTERM to SIGKILL. launch, join and guard set it. Default: three times drain_seconds."
     )
     hang_timeout_seconds: float = _setting(
         600.0,
@@ -101,7 +106,7 @@ class DiLoCoPlugin:
         require_types(self)
         for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
-        for name in ("epochs", "num_epochs", "total_steps"):
+        for name in ("epochs", "num_epochs", "total_steps", "shutdown_seconds"):
             value = getattr(self, name)
             require(self, name, value is None or 0 < value < math.inf, "a finite number above 0")
         if self.num_epochs and self.total_steps:

@@ -105,6 +105,9 @@ class ScriptedLearner:
     def metrics(self):
         return {}
 
+    def drain(self, reason, seconds):
+        return True
+
     def leave(self, reason, *, drain_seconds, permanently, preempted):
         self.calls.append(f"leave: {reason}" if permanently else f"away: {reason}")
 

@@ -187,7 +187,9 @@ class DiLoCo:
             return True
         if session.num_pending and not session.member.has_ended:
             self._check_scheduler()
-        return session.step(loss)
+        continues = session.step(loss)
+        session.after_micro_batch()
+        return continues
 
     def leave(self, reason: str = "training ended early at this learner") -> None:
         """Stop this learner early, after its steps are merged. The other learners continue.

@@ -118,6 +118,13 @@ class DiLoCoCallback(TrainerCallback):
         else:
             self._foreign.after_step(state, control, was_skipped=was_skipped)
 
+    def on_substep_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Abandon a long step if the learner is being preempted."""
+        if adapter := self._adapter(state):
+            adapter.after_micro_batch()
+
     def on_prediction_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:

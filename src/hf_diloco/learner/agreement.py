@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Protocol
@@ -69,6 +69,9 @@ class Ranks(Protocol):
     def any(self, is_true: bool) -> bool:
         """Return whether ``is_true`` is true on any rank. This call blocks."""
 
+    def start_vote(self, flags: Sequence[bool]) -> Callable[[], list[bool]]:
+        """Start to find out which flags are true on any rank, and return a function that waits for the result."""
+
     def close(self) -> None:
         """Destroy the process groups once all ranks have finished. Safe to call more than once."""
 
@@ -102,6 +105,9 @@ class OneRank:
 
     def any(self, is_true: bool) -> bool:
         return is_true
+
+    def start_vote(self, flags: Sequence[bool]) -> Callable[[], list[bool]]:
+        return lambda: list(flags)
 
     def close(self) -> None:
         """Do nothing, because a single process has no process groups to destroy."""
@@ -211,6 +217,16 @@ class SeveralRanks:
         num_true = torch.tensor([int(is_true)])
         self._wait(self._payloads.allreduce([num_true]))
         return int(num_true) > 0
+
+    def start_vote(self, flags: Sequence[bool]) -> Callable[[], list[bool]]:
+        counts = torch.tensor(flags, dtype=torch.int64, device="cpu")
+        work = self._control.allreduce([counts])  # in the other group, it would queue behind a fragment
+
+        def result() -> list[bool]:
+            self._wait(work)
+            return [count > 0 for count in counts.tolist()]
+
+        return result
 
     def close(self) -> None:
         """Destroy the process groups, unless transfers are still in flight after an error."""

@@ -72,6 +72,11 @@ class Follower(Rank):
         self._ranks.share(None)
         return True
 
+    def drain(self, reason: str, seconds: float) -> bool:
+        """Execute the operations planned by rank 0 while it waits for merges. Return whether they are complete."""
+        self._follow()
+        return self._ranks.start_vote([False])()[0]
+
     @renamed_arguments(for_good="permanently")
     def leave(
         self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True, preempted: bool = False

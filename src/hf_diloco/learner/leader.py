@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import socket
 import time
@@ -30,6 +31,7 @@ from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data.client import DataClient
+from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
@@ -41,6 +43,7 @@ from hf_diloco.model.snapshots import Snapshot
 logger = logging.getLogger(__name__)
 
 _GOODBYE_SECONDS = 5.0
+_HASTY_GOODBYE_SECONDS = 1.0
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
@@ -49,7 +52,7 @@ class Leader(Rank):
 
     All methods run in the training thread, and slow work is offloaded to :class:`~hf_diloco.learner.exchange.Exchange`.
     If the connection is lost, training continues and the unmerged progress is kept. Only ``join``, ``wait_for_data``,
-    ``finish`` and ``leave`` block on the network.
+    ``finish``, ``drain`` and ``leave`` block on the network.
 
     Args:
         parameters: The parameters of the model being trained.
@@ -111,6 +114,7 @@ class Leader(Rank):
         self._exchange.constants = ConstantsClient(parameters.shared_digests(with_buffers=not resumed_at))
         self._overwrite_check = OverwriteCheck(parameters.trainable)
         self._join_timeout: JoinTimeout
+        self._drain: Drain | None = None
         self._final_wait = WaitLog(self.learner_id)
 
     def join(self, *, interrupted: Callable[[], bool] = never) -> bool:
@@ -401,6 +405,17 @@ class Leader(Rank):
             return Control.ABORT
         return Control.CONTINUE
 
+    def drain(self, reason: str, seconds: float) -> bool:
+        """Wait up to ``seconds`` for the unmerged steps to be merged, and return whether nothing is left to wait for.
+
+        The updates that the syncer has requested by then continue to be sent in the background, so the caller can save
+        a checkpoint meanwhile. :meth:`leave` must follow, and then waits only as long as updates keep moving.
+        """
+        self._flush()
+        self._drain = Drain(self.learner_id, self._exchange, reason)
+        self._until(partial(self._drain.poll, time.monotonic() + seconds, math.inf))
+        return self._ranks.start_vote([self._drain.is_complete])()[0]
+
     @renamed_arguments(for_good="permanently")
     def leave(
         self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True, preempted: bool = False
@@ -414,35 +429,23 @@ class Leader(Rank):
             preempted: Whether the learner is shutting down after a signal.
         """
         self._flush()
-        if drain_seconds > 0 or self._ranks.size > 1:
-            self._drain(reason, time.monotonic() + drain_seconds)
+        patience_seconds = self._plugin.drain_seconds if self._drain else math.inf
+        drain = self._drain or Drain(self.learner_id, self._exchange, reason)
+        self._until(partial(drain.poll, time.monotonic() + drain_seconds, patience_seconds))
+        drain.report()
+        is_hasty = preempted and not drain.is_complete and self._exchange.queued_bytes() > 0
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
-        self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted))
+        self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted), is_hasty=is_hasty)
 
-    def _drain(self, reason: str, deadline: float) -> None:
-
-        exchange = self._exchange
-        progress = self._exchange.progress
-
-        def ended() -> Control:
-            if exchange.fatal is not None or time.monotonic() >= deadline or not progress.unmerged_steps():
-                return Control.DONE
-            for message in exchange.final_messages(reason):
-                exchange.send(message)
-            return Control.CONTINUE
-
-        self._until(ended)
-        if left := progress.unmerged_steps():
-            logger.warning("[learner %d] leaves with %d steps that were not merged", self.learner_id, left)
-        else:
-            logger.info("[learner %d] all steps are merged", self.learner_id)
-
-    def _send_goodbye(self, goodbye: ms.Goodbye) -> None:
+    def _send_goodbye(self, goodbye: ms.Goodbye, *, is_hasty: bool = False) -> None:
         self._exchange.send(self._exchange.progress.report())  # the final token counts
-        self._exchange.send_last(goodbye)
-        self._exchange.close(drain_seconds=_GOODBYE_SECONDS)
+        if is_hasty:  # without a payload, it overtakes the uploads for which no time is left
+            self._exchange.send(goodbye)
+        else:
+            self._exchange.send_last(goodbye)
+        self._exchange.close(drain_seconds=_HASTY_GOODBYE_SECONDS if is_hasty else _GOODBYE_SECONDS)
         self._ranks.share(b"")  # the other ranks wait here until their transfers are complete
 
     def close(self) -> None:

@@ -83,6 +83,11 @@ class Preemption:
             return "its launcher exited"
         return None
 
+    @property
+    def elapsed_seconds(self) -> float:
+        """The time since this process received SIGTERM, or 0 if it has not."""
+        return 0.0 if self._signalled_at is None else time.monotonic() - self._signalled_at
+
     def requested(self) -> bool:
         return self.reason is not None
 

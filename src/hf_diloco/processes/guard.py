@@ -136,8 +136,9 @@ class Guard:
                 os.set_inheritable(int(name), False)
         program = shutil.which(self._command[0]) or self._command[0]
         no_input: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
-        # Slurm signals every process of a job. torchrun then kills its ranks after this time, by default 30 s.
-        environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(min(self._grace_seconds, 1e6))), **os.environ}
+        grace = str(max(math.ceil(min(self._grace_seconds, 1e6)), 1))
+        # Slurm signals every process of a job. torchrun then kills its ranks after its timeout, by default 30 s.
+        environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": grace, "HF_DILOCO_SHUTDOWN_SECONDS": grace, **os.environ}
         environment[lifecycle.VARIABLE] = events
         if not self._is_managed:
             return os.posix_spawn(program, self._command, environment, file_actions=[no_input], setpgroup=0)

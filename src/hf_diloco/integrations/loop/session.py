@@ -124,11 +124,21 @@ class LoopSession:
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         evaluate = setup.evaluate
         member.evaluate(evaluate and (lambda: (value := evaluate(), value)))
-        if at_update:  # do not exit in the middle of gradient accumulation
+        if at_update:  # otherwise `after_micro_batch` decides
             self.exit_if_preempted()
         if continues and setup.save_checkpoint is not None and member.learner.take_save_wanted():
             setup.save_checkpoint()
         return continues
+
+    def after_micro_batch(self) -> None:
+        """Abandon a long step if the learner is being preempted. Call this on all ranks, between training batches."""
+        accelerator = self.setup.accelerator
+        # A loop that loads and accumulates its batches by itself may have more of them on one rank than on another.
+        is_in_lockstep = self.data is not None or not accelerator.sync_gradients
+        if is_in_lockstep and self.member.abandons_step():
+            # `save_state` stores this counter, but not the gradients that it counts.
+            accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
+            self._exit()
 
     def finish(self) -> None:
         """Wait for the run to end and load the final global parameters into the model."""
@@ -163,7 +173,9 @@ class LoopSession:
 
     def _exit(self) -> NoReturn:
         self.member.drain()
-        path = self.setup.save_checkpoint() if self.setup.save_checkpoint is not None else None
+        save = self.setup.save_checkpoint
+        path = save() if save is not None and self.member.has_state_to_save else None
+        self.member.depart()
         self.close()
         what = "no checkpoint is saved" if path is None else f"its checkpoint is saved in {path}"
         logger.warning("%s %s; the process ends", self.member, what)

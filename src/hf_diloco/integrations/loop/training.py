@@ -215,6 +215,8 @@ class AttachedTraining:
                 self.contract.check_schedule()
         if self.is_open and self._accelerator.sync_gradients:
             self.session.exit_if_preempted()
+        if self.is_open and is_fed:
+            self.session.after_micro_batch()
 
     def after_break(self) -> None:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""

@@ -9,7 +9,8 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -40,8 +41,10 @@ from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.groups import hang_timeout_of_rank, new_gloo_group
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
+from hf_diloco.learner.stop_vote import StopVote
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
@@ -117,6 +120,8 @@ class Membership:
         self._counter = TokenCounter(model)
         self._num_tokens, self._num_tokenless = 0, 0  # in total; consecutive updates without any
         self._ranks = ranks_of_this_learner()
+        self._stop_vote = StopVote(self._ranks, self.preemption.requested, Notice.of(plugin).short_step_seconds)
+        self._departs_at: float | None = None  # between `drain` and `depart`
         parameters = ModelParameters(model, self._ranks.bulk, self._optimizer)
         self._parameters = parameters
         check_optimizer(self._optimizer, parameters.trainable)
@@ -162,6 +167,7 @@ class Membership:
             self.heartbeat.start(hang_timeout_of_rank(self._plugin.hang_timeout_seconds), self.learner.report_alive)
             if not self.learner.join(interrupted=self._interrupted):
                 self.drain()
+                self.depart()
                 self.preemption.exit()
             first_step = 0 if self._is_resumed else self.learner.global_step
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
@@ -172,6 +178,7 @@ class Membership:
             raise
         self._schedule.follow(self.schedule_step)
         self._counter.attach()
+        self._stop_vote.begin_step()
 
     def _open_feed(self) -> None:
         if self._source is None:
@@ -244,6 +251,7 @@ class Membership:
         self._parameters.check_frozen()
         self._randomness.update()
         self._check_tokens(count, is_last)
+        self._stop_vote.after_step()
         if not self._has_stepped:
             self._has_stepped = True
             self._update_files()
@@ -264,7 +272,28 @@ class Membership:
             self.end_loop()
         elif not continues:
             self.finish()
+        self._stop_vote.begin_step()
         return continues
+
+    def abandons_step(self) -> bool:
+        """Return whether a preempted learner must stop in the middle of a step. Call this after each micro-batch.
+
+        The parameters and the optimizer state are still those of the last completed step. The batches of the abandoned
+        step are never reported as read, so the syncer assigns them again.
+        """
+        self.heartbeat.beat()
+        return not self.has_ended and self._stop_vote.after_micro_batch()
+
+    def abandons_evaluation(self) -> bool:
+        """Return whether a preempted learner must stop evaluating. Call this after each evaluation batch."""
+        self.heartbeat.beat()
+        self._stop_vote.after_prediction()
+        return self.stop_requested
+
+    @property
+    def has_state_to_save(self) -> bool:
+        """Whether a checkpoint would add anything. If not, it could only damage the one that the script has loaded."""
+        return self._has_stepped or self.holds_global
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
         """Evaluate the global model if the syncer requests it. ``evaluate`` returns a loss and a score to minimize."""
@@ -298,8 +327,10 @@ class Membership:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether this learner is being preempted. In multi-GPU training, all ranks update this flag once per step."""
-        return self.preemption.requested() if self._ranks.size == 1 else self.learner.interrupted
+        """Whether this learner is being preempted. With several ranks, it changes on all of them at the same batch."""
+        if self._ranks.size == 1:
+            return self.preemption.requested()
+        return self.learner.interrupted or self._stop_vote.has_passed
 
     def end_loop(self) -> None:
         """Wait for the final global parameters after the training loop exits, and warn if it exited too early."""
@@ -354,18 +385,45 @@ class Membership:
         )
 
     def drain(self) -> None:
-        """Handle preemption by sending the unmerged steps and disconnecting. Safe to call more than once."""
+        """Begin to handle a preemption by sending the unmerged steps. Safe to call more than once.
+
+        The caller then saves a checkpoint and calls :meth:`depart`. On a slow link, uploads continue during the save.
+        """
         if self.has_ended:
             return
-        reason = self.preemption.reason or "by another rank of this learner"
+        self.has_ended = True
+        notice = Notice.of(self._plugin).after(self.preemption.elapsed_seconds)
         logger.warning(
-            "%s told to stop (%s): merging its remaining steps for at most %.0f s, then saving and exiting",
+            "%s %s: merging its remaining steps for at most %.0f s, then saving and exiting",
             self,
-            reason,
-            self._plugin.drain_seconds,
+            self._stop_reason,
+            notice.drain_seconds,
         )
+        departs_at = time.monotonic() + notice.send_seconds
+        with self._logging_send_errors():
+            self._update_files()
+            is_complete = self.learner.drain(self._stop_reason, notice.drain_seconds)
+            self._departs_at = departs_at
+            if is_complete:
+                self.depart()
+
+    def depart(self) -> None:
+        """Use the rest of the notice to send what :meth:`drain` has left, and disconnect. Safe to call repeatedly."""
+        if self._departs_at is None:
+            return
+        seconds = max(self._departs_at - time.monotonic(), 0.0)
+        self._departs_at = None
+        with self._logging_send_errors():
+            self.learner.leave(self._stop_reason, drain_seconds=seconds, permanently=False, preempted=True)
+
+    @property
+    def _stop_reason(self) -> str:
+        return f"told to stop ({self.preemption.reason or 'by another rank of this learner'})"
+
+    @contextmanager
+    def _logging_send_errors(self) -> Iterator[None]:
         try:
-            self.leave(f"told to stop ({reason})", permanently=False, preempted=True)
+            yield
         except DiLoCoError as error:  # the checkpoint must still be saved
             logger.error("%s could not send its unmerged steps: %s", self, error)
 

@@ -59,6 +59,7 @@ class TrainerAdapter:
         self._plugin = plugin
         self._distributes = distributes
         self._num_epochs = 0  # that the script asks for, if the data is distributed
+        self._num_tokens_seen = 0  # Trainer's count after the last completed step
         self._evaluations = Evaluations(trainer)
         self._outputs: Outputs | None = None
         self._data: TrainerData | None = None
@@ -92,6 +93,7 @@ class TrainerAdapter:
         saved = saved_position(state)
         self._has_loaded_best = False
         self._ended_with_global = None
+        self._num_tokens_seen = state.num_input_tokens_seen
         self._evaluations.reset()
         state.num_train_epochs = self._num_epochs or state.num_train_epochs
         optimizer, scheduler, dataloader = map(objects.get, ("optimizer", "lr_scheduler", "train_dataloader"))
@@ -133,6 +135,7 @@ class TrainerAdapter:
         member, state, control = self.member, self.trainer.state, self.trainer.control
         if member is None or member.has_ended:
             return
+        self._num_tokens_seen = state.num_input_tokens_seen
         is_last = control.should_training_stop and state.global_step >= state.max_steps
         with self._saving_on_failure():
             # The run ends in this call, so that Trainer's last evaluation and checkpoint see the global model.
@@ -150,12 +153,15 @@ class TrainerAdapter:
             member.drain()
             control.should_training_stop = control.should_save = True
 
+    def after_micro_batch(self) -> None:
+        """Abandon a long step if the learner is being preempted."""
+        if self.member is not None and self.member.abandons_step():
+            self.trainer.state.num_input_tokens_seen = self._num_tokens_seen
+            self._exit_preempted(self.member, after=None)
+
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
-        if self.member is None:
-            return
-        self.member.heartbeat.beat()
-        if self.member.stop_requested:
+        if self.member is not None and self.member.abandons_evaluation():
             if self._evaluations.is_swapped:
                 raise EvaluationAborted
             self._exit_preempted(self.member, after=None)
@@ -297,10 +303,14 @@ class TrainerAdapter:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
         trainer = self.trainer
         member.drain()
-        self._save()
+        what = "it has completed no step, so no checkpoint is saved"
+        if member.has_state_to_save:
+            self._save()
+            what = f"checkpoint {trainer.state.global_step} is saved"
+        member.depart()
         self.close()
         end_training(trainer, after=after)
-        logger.warning("%s checkpoint %d is saved; the process ends", member, trainer.state.global_step)
+        logger.warning("%s %s; the process ends", member, what)
         member.preemption.exit()
 
 

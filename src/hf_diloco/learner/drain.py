@@ -1,0 +1,59 @@
+"""Decides how long a departing learner waits for its last steps to be merged, and reports those that were not."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from hf_diloco.learner.agreement import Control
+from hf_diloco.learner.exchange import Exchange
+
+logger = logging.getLogger(__name__)
+
+
+class Drain:
+    """The last merges of a learner that leaves before the end of the run.
+
+    Args:
+        learner_id: The id of the learner.
+        exchange: Its connection to the syncer.
+        reason: Why it leaves.
+    """
+
+    def __init__(self, learner_id: int, exchange: Exchange, reason: str) -> None:
+        self._learner_id = learner_id
+        self._exchange = exchange
+        self._reason = reason
+        self._active_at = time.monotonic()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all steps are merged, or none can be merged any more."""
+        return self._exchange.fatal is not None or not self._exchange.progress.unmerged_steps()
+
+    def poll(self, deadline: float, patience_seconds: float) -> Control:
+        """Request the merges. Return ``DONE`` at ``deadline``, or if nothing has moved for ``patience_seconds``."""
+        exchange = self._exchange
+        now = time.monotonic()
+        if exchange.progress.has_work or exchange.progress.num_cuts or exchange.queued_bytes():
+            self._active_at = now
+        if self.is_complete or now >= min(deadline, self._active_at + patience_seconds):
+            return Control.DONE
+        for message in exchange.final_messages(self._reason):
+            exchange.send(message)
+        return Control.CONTINUE
+
+    def report(self) -> None:
+        """Log how much of the learner's progress the syncer has confirmed."""
+        progress = self._exchange.progress
+        if not progress.unmerged_steps():
+            logger.info("[learner %d] all steps are merged", self._learner_id)
+            return
+        logger.warning(
+            "[learner %d] leaves with %d steps that were not merged in %d of %d fragments. Updates that have already "
+            "reached the syncer may still be merged.",
+            self._learner_id,
+            progress.unmerged_steps(),
+            sum(fragment.accounted_steps < progress.counters.steps for fragment in progress.fragments),
+            len(progress.fragments),
+        )

@@ -1,0 +1,34 @@
+"""Tests for a preemption in the middle of a step that is too long to complete."""
+
+from pathlib import Path
+
+import pytest
+from processes import TWO_RANKS
+from train_long_steps import ACCUMULATION, NUM_COMPLETED_STEPS, NUM_EXAMPLES
+
+pytestmark = [pytest.mark.distributed, pytest.mark.long]
+
+
+@pytest.mark.parametrize("num_ranks", [1, 2])
+@pytest.mark.parametrize("api", ["trainer", "explicit", "attached"])
+def test_step_is_abandoned_and_its_data_is_trained_later(start_run, api, num_ranks):
+    run = start_run(script=Path(__file__).with_name("train_long_steps.py"), num_fragments=2, sync_every=100)
+
+    def examples_by_rank(name, *, preempt):
+        learner = run.start_learner(0, name=name, launcher=TWO_RANKS if num_ranks > 1 else (), api=api, preempt=preempt)
+        assert learner.wait() == 0, learner.tail()
+        return [list(map(int, path.read_text().split())) for path in run.path.glob(f"{name}.*.read")]
+
+    before = examples_by_rank("preempted", preempt=1)
+    num_completed = NUM_COMPLETED_STEPS * ACCUMULATION
+    num_abandoned = 2 if num_ranks == 1 else 3  # the signal arrives in the second, and ranks need one more to agree
+    assert list(map(len, before)) == [num_completed + num_abandoned] * num_ranks
+    merged = [(one["steps"], one["tokens"]) for line in run.rounds() for one in line["participants"]]
+    assert merged == [(NUM_COMPLETED_STEPS, num_completed * num_ranks)] * 2
+
+    after = examples_by_rank("resumed", preempt=0)
+    trained = [number for numbers in (*(read[:num_completed] for read in before), *after) for number in numbers]
+    assert sorted(trained) == list(range(NUM_EXAMPLES))
+    assert f"{NUM_EXAMPLES // ACCUMULATION // num_ranks} optimizer steps in total" in run.learners[0].tail()
+    assert run.syncer.wait() == 0
+    assert [line["preempted"] for line in run.tape() if line["kind"] == "leave"] == [True, False]
