@@ -308,7 +308,8 @@ def test_loop_can_rejoin_after_exception(start, error):
 
 @pytest.mark.parametrize(("accumulate", "batch"), [(1, 8), (2, 15)], ids=["at an update", "before the update"])
 @pytest.mark.parametrize("distributes", [True, False])
-def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, distributes, caplog):
+def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, distributes, caplog, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_SHUTDOWN_SECONDS", "3000")  # the steps are short even on a busy machine
     run = start(total_steps=40)
     checkpoint = str(tmp_path / "checkpoint")
     loop = Loop(
@@ -342,10 +343,13 @@ def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, di
     assert again.holds(run.model())
     if distributes:
         plain = Loop(own_order=True)
-        expected = [batch["input_ids"] for _ in range(3) for batch in plain.loader]
-        assert all(map(torch.equal, loop.batches + again.batches, expected)), "it resumes in place"
+        expected = [batch["input_ids"] for _ in range(10) for batch in plain.loader]
+        assert len(loop.batches + again.batches) == (8 + again.updates) * accumulate > len(loop.batches)
+        trained = torch.cat(loop.batches + again.batches)
+        assert torch.equal(trained, torch.cat(expected)[: len(trained)]), "it resumes in place"
     else:
-        assert all(map(torch.equal, loop.batches, again.batches)), "in the order that it had begun with"
+        repeated = again.batches[: len(loop.batches)]
+        assert torch.equal(torch.cat(loop.batches), torch.cat(repeated)), "in the order that it had begun with"
     assert "resuming with the restored optimizer state" in caplog.text
 
 

@@ -9,7 +9,9 @@ import pytest
 
 from hf_diloco import Run
 from hf_diloco.cli.main import main
+from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher import local, supervisor
+from hf_diloco.processes.activity import Usage
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -26,6 +28,7 @@ class Scripted:
     """
 
     grace_seconds = 1.0
+    usage = Usage
 
     def __init__(self, name, log, code, on_stop, lines=()):
         self._lines = lines
@@ -136,6 +139,22 @@ def test_summary_lists_only_failed_syncer_process(launch, script, failed, cause)
 def test_shutdown_seconds_extends_the_syncer_deadline(launch, given, deadline):
     launch(flags=[f"--shutdown-seconds={given}"])
     assert supervisor.Child.call_args.kwargs["grace_seconds"] == deadline
+
+
+@pytest.mark.parametrize("reads_until", [3600, 900])
+def test_start_waits_for_as_long_as_the_syncer_reads(monkeypatch, reads_until):
+    sleeps = []
+    monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=sleeps.__len__, sleep=sleeps.append))
+    child = Mock(poll=lambda: None, usage=lambda: Usage(0, 10**6 * min(len(sleeps), reads_until)))
+    run = Mock(_num_stop_requests=0)
+    run.directory.load_status = lambda: Status(time=1 if len(sleeps) < 3600 else 2, address="host:1")
+    if reads_until == 3600:
+        assert supervisor.Supervisor._wait_for_start(run, child, 1) == "host:1"
+    else:
+        with pytest.raises(DiLoCoError, match="no progress for 600 s"):
+            supervisor.Supervisor._wait_for_start(run, child, 1)
+        assert len(sleeps) == 900 + 600
+    run.reporter.message.assert_any_call("The syncer is still starting. It has read or written 120 MB.")
 
 
 def test_clean_stop_is_not_a_failure(launch):

@@ -6,7 +6,7 @@ import sys
 import pytest
 from children import wait_until
 
-from hf_diloco.launcher.worker import RestartPolicy, Worker
+from hf_diloco.launcher.worker import RestartPolicy, Worker, stop_workers
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.target import NOT_ATTACHABLE
@@ -40,6 +40,30 @@ def test_restarts_stop_early_only_on_repeated_error(errors, discards_progress):
     policy = RestartPolicy(10)
     delays = [policy.delay(was_merged=False, error=error) for error in errors]
     assert [delay is None for delay in delays] == [False] * (len(errors) - 1) + [discards_progress]
+
+
+SLOW_STOP = """
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("serving", flush=True)
+signal.sigwait([signal.SIGTERM])
+for _ in range(80):
+    time.sleep(0.1)
+    open(os.devnull, "wb").write(bytes(10**6))
+print("saved", flush=True)
+time.sleep(1e6)
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+def test_stopping_syncer_is_killed_only_when_it_stops_writing(tmp_path):
+    command = [sys.executable, "-c", SLOW_STOP]
+    child = Child("It", command, tmp_path / "log", os.environ, grace_seconds=2, waits_for_work=True)
+    wait_until(child.log.read_text, "the start")
+    (message,) = stop_workers([Worker(child)], lambda: 1, lambda: None, waits_for_work=True)
+    assert child.tail().lines == ["serving", "saved"]
+    assert message == "It exited (killed by SIGKILL). It made no progress for 2 s; see --shutdown-seconds."
 
 
 def supervise(code, log, max_restarts):

@@ -7,7 +7,7 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -19,6 +19,7 @@ from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
 from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
+from hf_diloco.links.port.starting import StartingPort
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -76,7 +77,10 @@ def syncer(
     if advertise:
         advertised_address(advertise, port)
     directory = RunDirectory(run_dir)
-    with directory:
+    with directory, contextlib.ExitStack() as while_loading:
+        token = directory.read_or_make_token(tls=not no_tls)
+        certificate = None if no_tls else directory.certificate
+        while_loading.callback(StartingPort(host, port or _previous_port(directory, host), token, certificate).close)
         restore_if_empty(directory, settings.get("mirror"))
         if directory.has_run:
             settings = directory.settings_of_run(settings)
@@ -85,7 +89,6 @@ def syncer(
             directory.advertised.write_text(advertise, encoding="utf-8")
         config = config_from_dict(settings)
         console = Console(highlight=False)
-        token = directory.read_or_make_token(tls=not no_tls)
         directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
         log = None if print_log else directory.logs / "syncer.log"
         with Display(console, directory.path) as display, _logging_to(console, log):
@@ -98,9 +101,19 @@ def syncer(
             if metrics_port:
                 serve(host, metrics_port, directory.load_status)
             tracking = Tracking(report_to, directory.path) if report_to else None
-            certificate = None if no_tls else directory.certificate
             finished = _serve(
-                config, host, port, token, certificate, directory, display, tracking, go_back_to, extend, skip_data
+                config,
+                host,
+                port,
+                token,
+                certificate,
+                directory,
+                display,
+                tracking,
+                go_back_to,
+                extend,
+                skip_data,
+                on_loaded=while_loading.close,
             )
     if not finished:
         raise typer.Exit(1)
@@ -118,6 +131,8 @@ def _serve(
     go_back_to: int | None = None,
     extend: bool = False,
     skip_data: bool = False,
+    *,
+    on_loaded: Callable[[], None],
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
     from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
@@ -128,6 +143,7 @@ def _serve(
         host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
     )
     service = Syncer(config, links, directory, go_back_to=go_back_to, may_extend=extend, skip_data=skip_data)
+    on_loaded()
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         display.message("To train it further, pass --extend and start learners with more epochs or steps.")

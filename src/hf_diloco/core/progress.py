@@ -95,7 +95,7 @@ class LinkState:
 
     is_up: bool = False
     num_connections: int = 0
-    down_since: float = 0.0
+    down_since: float = 0.0  # or when the syncer last answered that it is starting
     sent_reason: str | None = None  # the leaving reason last sent on this connection
 
     @property
@@ -205,9 +205,9 @@ class LearnerState:
         hello = replace(self._hello, run_key=self.welcome.run_key) if self.welcome else self._hello
         return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at)
 
-    def link_down(self, now: float) -> None:
+    def link_down(self, now: float, *, is_starting: bool = False) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
-        self.link.down_since = now if self.link.is_up else self.link.down_since
+        self.link.down_since = now if self.link.is_up or is_starting else self.link.down_since
         self.link.is_up = False
         for fragment in self.fragments:
             fragment.ask = None

@@ -33,6 +33,7 @@ from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _REQUEST_SECONDS = 5.0
 _STATUS_EVERY_SECONDS = 2.0
+_STARTING_RETRY_SECONDS = 1.0
 
 
 class JoinOutcome(enum.Enum):
@@ -43,6 +44,10 @@ class JoinOutcome(enum.Enum):
     NO_SYNCER = enum.auto()  # it failed, and the syncer no longer responds
     REFUSED = enum.auto()  # it failed, and a restart would not help
     FAILED = enum.auto()
+
+
+class _StartingError(ConnectionError):
+    """The syncer has answered, but is still restoring or reading its run."""
 
 
 class JoinedLearner:
@@ -137,13 +142,19 @@ class JoinedLearner:
         address = self._connection.syncer
         timeout = self._connection.join_timeout_seconds
         deadline = time.monotonic() + timeout
-        has_reported = False
+        has_reported = is_starting = False
         while not self._num_stop_requests:
             try:
                 request()
                 return True
             except JoinError:  # includes AuthenticationError, which is also an OSError
                 raise
+            except _StartingError:
+                if not is_starting:
+                    reporter.message(f"The syncer at {address} is still loading its run. Waiting until it is ready...")
+                    is_starting = True
+                time.sleep(_STARTING_RETRY_SECONDS)
+                deadline = time.monotonic() + timeout
             except (OSError, EOFError, ValueError) as error:
                 if time.monotonic() >= deadline:
                     raise SyncerUnreachableError(
@@ -158,10 +169,10 @@ class JoinedLearner:
 
     def _refresh_status(self) -> None:
         answer = ask(*self._connection.address, self._token, _REQUEST_SECONDS)
-        if not answer.status:
-            raise ConnectionError("it is still starting")
-        self._status, self._run_id = as_status(answer.status), answer.run_id
         self._status_at = time.monotonic()
+        if not answer.status:
+            raise _StartingError
+        self._status, self._run_id = as_status(answer.status), answer.run_id
 
     def _request_id(self, owner: str) -> None:
         check_transport(self._status.offers_rpc)

@@ -112,6 +112,7 @@ class LocalRun(Supervisor):
             log,
             syncer_environment() | as_variables(transport=self._transport),
             grace_seconds=SYNCER_GRACE_SECONDS,
+            waits_for_work=True,
             stop_channel=self._stop_channels[index],
         )
 

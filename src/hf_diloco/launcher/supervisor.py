@@ -25,12 +25,13 @@ from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.monitoring.formatting import num_skipped, shorter, start_gate
 from hf_diloco.monitoring.learner_messages import LearnerMessages
 from hf_diloco.monitoring.notices import Notices
+from hf_diloco.processes.activity import start_timer
 from hf_diloco.processes.child import Child, StopChannel, meaning
 from hf_diloco.processes.guard import stop_signals
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 
-SYNCER_GRACE_SECONDS = 300.0  # to write a checkpoint and the model
-_SYNCER_START_SECONDS = 180.0  # importing torch from a cold disk is slow
+SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
+_REPORT_START_EVERY_SECONDS = 60.0
 _DISCONNECT_SECONDS = 3.0  # until the syncer's status shows that the last learner is gone
 _SHARD_EXIT_SECONDS = 30.0
 _named_run_dirs: set[Path] = set()  # names already handed out, whose directories may not exist yet
@@ -42,7 +43,8 @@ class Supervisor(abc.ABC):
     Args:
         directory: The run directory.
         num_learners: Number of learners to start.
-        grace_seconds: Time from SIGTERM to SIGKILL when stopping learners. For the syncer, it is at least 300 s.
+        grace_seconds: Time from SIGTERM to SIGKILL when stopping learners. The syncer is only killed after it has made
+            no progress for this long, and for at least 300 s.
         max_restarts: Maximum number of consecutive restarts of each learner without a merge in between.
         listen: Address of the syncer, as `host:port`.
     """
@@ -136,10 +138,16 @@ class Supervisor(abc.ABC):
             stop_channel=self._stop_channels[0],
             keeps_alive=self._stop_channels[1:],
             grace_seconds=max(SYNCER_GRACE_SECONDS, self._grace_seconds),
+            waits_for_work=True,
         )
         self.syncer = self._syncer_worker(child, partial(self.notices.merged.get, None), self._syncer_has_stopped)
         self.reporter.message(f"Run directory: {shorter(self.directory.path)}. Starting the syncer...")
-        deadline = time.monotonic() + _SYNCER_START_SECONDS
+        return self._wait_for_start(child, last_written)
+
+    def _wait_for_start(self, child: Child, last_written: float | None) -> str | None:
+        """Wait for the syncer's first status, for as long as it makes progress with restoring or reading the run."""
+        timer = start_timer(child.usage)
+        reported_at = time.monotonic()
         while not self._num_stop_requests:
             status = self.directory.load_status()
             if status.time not in (None, last_written):
@@ -150,8 +158,16 @@ class Supervisor(abc.ABC):
                 return None
             if code is not None:
                 raise DiLoCoError(f"The syncer failed to start. {child.tail()}")
-            if time.monotonic() > deadline:
-                raise DiLoCoError(f"The syncer did not start within {_SYNCER_START_SECONDS:.0f} s. {child.tail()}")
+            now = time.monotonic()
+            if timer.has_expired(now):
+                raise DiLoCoError(
+                    f"The syncer has made no progress for {timer.timeout_seconds:.0f} s while starting. Check that the "
+                    f"run directory and the mirror can be read. {child.tail()}"
+                )
+            if now - reported_at >= _REPORT_START_EVERY_SECONDS:
+                reported_at = now
+                megabytes = child.usage().num_bytes / 1e6
+                self.reporter.message(f"The syncer is still starting. It has read or written {megabytes:,.0f} MB.")
             time.sleep(POLL_SECONDS)
         return None
 
@@ -299,18 +315,19 @@ class Supervisor(abc.ABC):
             if self.syncer.process.poll() is None:
                 saving = " and saving the global model" if self.directory.load_status().merges else ""
                 self.reporter.message(f"Stopping the syncer{saving}...")
-            self._stop([self.syncer])
-        self._stop(self.shards)
+            self._stop([self.syncer], waits_for_work=True)
+        self._stop(self.shards, waits_for_work=True)
         for channel in self._stop_channels:
             channel.close()
         self._report_notices()
 
-    def _stop(self, workers: Sequence[Worker]) -> None:
+    def _stop(self, workers: Sequence[Worker], *, waits_for_work: bool = False) -> None:
         def show_status() -> None:
             if status := self.directory.load_status():
                 self.reporter.update(msgspec.structs.replace(status, state="stopping"))
 
-        for message in stop_workers(workers, lambda: self._num_stop_requests, show_status):
+        messages = stop_workers(workers, lambda: self._num_stop_requests, show_status, waits_for_work=waits_for_work)
+        for message in messages:
             self.reporter.message(message)
 
     def _model_files(self) -> dict[Path, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -263,7 +264,11 @@ def wait_for_exit(workers: Sequence[Worker], seconds: float = POLL_SECONDS) -> N
 
 
 def stop_workers(
-    workers: Sequence[Worker], num_requests: Callable[[], int], on_wait: Callable[[], object]
+    workers: Sequence[Worker],
+    num_requests: Callable[[], int],
+    on_wait: Callable[[], object],
+    *,
+    waits_for_work: bool = False,
 ) -> list[str]:
     """Stop workers gracefully, wait for them, and return a message for each exit.
 
@@ -271,6 +276,7 @@ def stop_workers(
         workers: The workers to stop.
         num_requests: Returns the number of stop requests so far. If it increases, the workers are killed immediately.
         on_wait: Called periodically while waiting.
+        waits_for_work: Whether the workers' guards extend the grace period for as long as they make progress.
     """
     requests_before = num_requests()
     for worker in workers:
@@ -280,10 +286,11 @@ def stop_workers(
     messages = []
     for worker in workers:
         process = worker.process
-        deadline = time.monotonic() + process.grace_seconds + _GUARD_SECONDS
+        deadline = math.inf if waits_for_work else time.monotonic() + process.grace_seconds + _GUARD_SECONDS
         while not process.wait(POLL_SECONDS):
             on_wait()
             if num_requests() > requests_before:
+                deadline = min(deadline, time.monotonic() + _GUARD_SECONDS)
                 for other in workers:
                     other.process.stop_immediately()
             if time.monotonic() >= deadline:
@@ -293,6 +300,7 @@ def stop_workers(
             worker.exit_code = process.poll() or 0
             message = worker.describe_exit()
             if worker.exit_code == KILLED and num_requests() == requests_before:
-                message += f" It did not stop within {process.grace_seconds:.0f} s; see --shutdown-seconds."
+                problem = "made no progress for" if waits_for_work else "did not stop within"
+                message += f" It {problem} {process.grace_seconds:.0f} s; see --shutdown-seconds."
             messages.append(message)
     return messages

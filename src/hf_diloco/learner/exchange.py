@@ -311,7 +311,7 @@ class Exchange:
                         self._learner_id,
                         event.reason,
                     )
-                self.progress.link_down(time.monotonic())
+                self.progress.link_down(time.monotonic(), is_starting=event.is_starting)
             self._notify()
 
     def _on_message(self, message: ms.Message, payload: Tensor | None) -> None:

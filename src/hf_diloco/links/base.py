@@ -33,6 +33,7 @@ class LinkDown:
     learner_id: int
     reason: str
     fatal: Exception | None = None  # only at the learner's end, such as an AuthenticationError
+    is_starting: bool = False  # the link stays down, but the syncer has answered that it is loading its run
 
 
 @dataclass(frozen=True)

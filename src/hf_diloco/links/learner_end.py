@@ -197,6 +197,8 @@ class NetworkLearnerLink:
                 self._inbox.put(0, LinkDown(self.learner_id, ending.reason))
                 if time.monotonic() - up_since > _STABLE_SECONDS:
                     retry_seconds = _FIRST_RETRY_SECONDS
+            elif ending.kind == "starting":
+                self._inbox.put(0, LinkDown(self.learner_id, ending.reason, is_starting=True))
             logger.info("[%s] connection closed: %s", peer_name(self.learner_id), ending.reason)
             if self._follow():  # a rejection may come from another server that now has the old address
                 dialer.destination = self._destination

@@ -35,6 +35,7 @@ class Ending(NamedTuple):
 
     `kind` determines how the learner reacts. It gives up on "authentication" and "refused", retries for a limited time
     on "in_use", and falls back to the direct transport (if allowed) on "no_rpc". Otherwise, it retries indefinitely.
+    "starting" also restarts the timeouts of a learner that waits for the syncer.
     """
 
     reason: str

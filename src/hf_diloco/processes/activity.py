@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 MIN_CPU_SHARE = 0.05  # of one core; heartbeats and polling loops use less
 _MIN_BYTES_PER_SECOND = 100_000  # logs and status files move less
+_START_SECONDS = 600.0
+_MIN_START_BYTES_PER_SECOND = 10_000  # a syncer writes no status until it has started
 _SAMPLES_PER_TIMEOUT = 20
 _MAX_POLL_SECONDS = 5.0
 
@@ -101,3 +103,8 @@ class StallTimer:
         has_computed = abs(after.cpu_seconds - before.cpu_seconds) >= MIN_CPU_SHARE * self.timeout_seconds
         has_moved_data = abs(after.num_bytes - before.num_bytes) >= self._min_bytes_per_second * self.timeout_seconds
         return has_computed or has_moved_data
+
+
+def start_timer(measure: Callable[[], Usage]) -> StallTimer:
+    """Return the timer for a syncer that is starting, which includes restoring and reading its checkpoint."""
+    return StallTimer(_START_SECONDS, measure, _MIN_START_BYTES_PER_SECOND)

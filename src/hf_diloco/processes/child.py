@@ -17,7 +17,9 @@ import psutil
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.processes import lifecycle
+from hf_diloco.processes import lifecycle, tree
+from hf_diloco.processes.activity import Usage, usage_of
+from hf_diloco.processes.guard import WAIT_FOR_WORK
 from hf_diloco.processes.learner_processes import KILLED as KILLED
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.output import LogTail, size_of
@@ -51,6 +53,7 @@ class Child:
         log: The file for standard output and standard error. The command keeps running if the disk is full.
         environment: The environment variables of the command.
         grace_seconds: The time between a call to `stop` and SIGKILL.
+        waits_for_work: Whether that time starts again whenever the command makes progress, such as writing a file.
         stop_channel: The guard's standard input. Pass one if another child lists it in `keeps_alive`.
         keeps_alive: The socket pairs of other children. They are kept open until this child exits, so that those
             children are stopped after this one if the current process dies.
@@ -69,6 +72,7 @@ class Child:
         environment: Mapping[str, str],
         *,
         grace_seconds: float,
+        waits_for_work: bool = False,
         stop_channel: StopChannel | None = None,
         keeps_alive: Sequence[StopChannel] = (),
         standby: list[str] | None = None,
@@ -77,6 +81,7 @@ class Child:
         self.name = name
         self.log = log
         self.grace_seconds = grace_seconds
+        self._guard_arguments = [*([WAIT_FOR_WORK] if waits_for_work else []), str(grace_seconds)]
         self._command = command
         descriptor = create_memory_file("lifecycle")
         weakref.finalize(self, os.close, descriptor)
@@ -95,7 +100,7 @@ class Child:
             raise
 
     def _start(self, command: list[str]) -> subprocess.Popen[bytes]:
-        guard = [sys.executable, "-m", "hf_diloco.processes.guard", str(self.grace_seconds), *command]
+        guard = [sys.executable, "-m", "hf_diloco.processes.guard", *self._guard_arguments, *command]
         descriptors = [channel.holder_end.fileno() for channel in self._keeps_alive]
         try:
             with self.log.open("ab") as log:
@@ -123,6 +128,10 @@ class Child:
             return sorted(psutil.Process(self._guard.pid).children(recursive=True), key=lambda one: one.create_time())
         except psutil.NoSuchProcess:  # one of them has just exited
             return self.processes() if self.poll() is None else []
+
+    def usage(self) -> Usage:
+        """Return the CPU time and I/O of the command's processes."""
+        return usage_of(tree.descendants(self._guard.pid))
 
     def tail(self) -> LogTail:
         """Return the tail of the log written since the command was last started."""

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.processes import lifecycle, tree
+from hf_diloco.processes.activity import StallTimer, usage_of
 from hf_diloco.processes.learner_processes import LearnerProcesses
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.tree import is_launcher as is_launcher
@@ -35,6 +36,7 @@ _LEFTOVER_SECONDS = 5.0  # grace period for processes that outlive a normal exit
 _LOG_SECONDS = 5.0  # limits the wait for the last output if the disk hangs
 _CHUNK_BYTES = 2**16
 _SAME_REQUEST_SECONDS = 3.0  # a job-wide SIGTERM that is also forwarded arrives twice
+WAIT_FOR_WORK = "--wait-for-work"  # may precede the grace period on the command line
 STANDBY = "hf_diloco.integrations.standby"  # the module that waits for the end of its standard input
 
 
@@ -73,15 +75,23 @@ class Guard:
         on_leash: Whether to stop when standard input closes and to copy the command's output. If False (as in
             ``hf-diloco guard``), the command runs in its own process group, so that Ctrl-C only reaches the guard.
         stopped_exit_code: If nonzero, the exit code to return after a requested stop in which no trainer was killed.
+        waits_for_work: Whether the grace period counts only the time in which the command makes no progress.
     """
 
     def __init__(
-        self, command: list[str], grace_seconds: float, *, on_leash: bool = True, stopped_exit_code: int = 0
+        self,
+        command: list[str],
+        grace_seconds: float,
+        *,
+        on_leash: bool = True,
+        stopped_exit_code: int = 0,
+        waits_for_work: bool = False,
     ) -> None:
         self._command = command
         self._grace_seconds = grace_seconds
         self._is_managed = self._watches_input = on_leash
         self._stopped_exit_code = stopped_exit_code
+        self._stall = StallTimer(grace_seconds, lambda: usage_of(tree.descendants())) if waits_for_work else None
         self._state = State.RUNNING
         self._deadline = math.inf
         self._is_stop_requested = False
@@ -119,10 +129,15 @@ class Guard:
         now = time.monotonic()
         if self._state is State.STOPPING:
             processes.terminate_rest()
+            if self._stall is not None and self._stall.has_expired(now):
+                self._deadline = now
         elif self._state is not State.KILLING and (self._is_stop_requested or processes.was_killed):
             self._state = State.STOPPING
             needs_time = processes.terminate(is_requested=self._is_stop_requested)
-            self._deadline = min(self._deadline, now + (self._grace_seconds if needs_time else 0))
+            if not needs_time:
+                self._deadline = now
+            elif self._stall is None:
+                self._deadline = min(self._deadline, now + self._grace_seconds)
         elif self._state is State.RUNNING and processes.exit_code is not None:
             self._state = State.LINGERING
             self._deadline = min(self._deadline, now + min(self._grace_seconds, _LEFTOVER_SECONDS))
@@ -213,7 +228,9 @@ def _copy(read_end: int) -> None:
 
 def main() -> int:
     """Run a guard for ``hf-diloco launch`` and return its exit code."""
-    return Guard(sys.argv[2:], float(sys.argv[1])).run()
+    waits_for_work = sys.argv[1] == WAIT_FOR_WORK
+    grace_seconds, *command = sys.argv[2:] if waits_for_work else sys.argv[1:]
+    return Guard(command, float(grace_seconds), waits_for_work=waits_for_work).run()
 
 
 if __name__ == "__main__":

@@ -105,7 +105,9 @@ class Agent:
     def start_shard(self, arguments: list[str], environment: dict[str, str]) -> None:
         """Start a syncer shard with the given Python interpreter arguments."""
         command, environment = [sys.executable, *arguments], syncer_environment() | environment
-        self._child = Child(self._name, command, self._log, environment, grace_seconds=self._grace_seconds)
+        self._child = Child(
+            self._name, command, self._log, environment, grace_seconds=self._grace_seconds, waits_for_work=True
+        )
 
     def poll(self, request: Request) -> tuple[int | None, bytes, Failure, list[str]]:
         """Stop or kill the process if requested, and return `(exit_code, new_output, failure, local_saves)`."""

@@ -174,7 +174,7 @@ class ShardService:
                     f"The coordinator rejected syncer shard {self._index}. Check that no other process uses "
                     f"--index {self._index} and that both sides run the same version. Details: {event.reason}"
                 )
-            case LinkDown():
+            case LinkDown(is_starting=False):
                 if event.fatal is not None:
                     raise event.fatal
                 logger.warning("[shard %d] Disconnected from the coordinator: %s", self._index, event.reason)

@@ -1,0 +1,70 @@
+"""Tests that learners wait for a syncer that is loading its run, and only while it makes progress."""
+
+import contextlib
+import socket
+import threading
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+from children import wait_until
+
+from hf_diloco import DiLoCoPlugin
+from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.launcher import join
+from hf_diloco.learner.leader import Leader
+from hf_diloco.links.port import handshake, starting
+from hf_diloco.links.port.inquiry import ask
+from hf_diloco.links.port.token import read_token
+from hf_diloco.model.parameters import ModelParameters
+
+pytestmark = pytest.mark.distributed
+
+TOKEN = "ab" * 32
+
+
+@pytest.fixture
+def syncer(monkeypatch):
+    """Yield a syncer that is starting, and that makes progress until its event `is_stuck` is set."""
+    is_stuck = threading.Event()
+    listener = socket.create_server(("127.0.0.1", 0))
+    host, port = listener.getsockname()
+    monkeypatch.setattr(handshake, "listen", lambda *_: listener)
+    monkeypatch.setattr(starting, "_DELAY_SECONDS", 0)
+    monkeypatch.setattr(starting, "_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(starting, "start_timer", lambda _: Mock(has_expired=lambda _: is_stuck.is_set()))
+    with contextlib.closing(starting.StartingPort(host, port, TOKEN, None)):
+        assert ask(host, port, read_token(TOKEN), 60).status == {}
+        yield SimpleNamespace(address=f"{host}:{port}", is_stuck=is_stuck, listener=listener)
+    assert listener.fileno() == -1
+
+
+@pytest.mark.parametrize("transport", ["direct", pytest.param("auto", marks=pytest.mark.long)])
+def test_each_answer_restarts_the_timeouts_of_a_learner(syncer, transport):
+    plugin = DiLoCoPlugin(syncer=syncer.address, learner_id=0, token=TOKEN, transport=transport)
+    with contextlib.closing(Leader(ModelParameters(torch.nn.Linear(2, 2)), plugin, total_steps=1)) as learner:
+        exchange = learner._exchange
+        exchange.open()
+        first = wait_until(lambda: exchange.progress.link.down_since, "the first answer")
+        wait_until(lambda: exchange.progress.link.down_since > first, "the second answer")
+        assert exchange.last_error() == "the syncer is still loading its run"
+        assert exchange.fatal is None
+
+
+def test_join_times_out_only_after_the_syncer_is_stuck(syncer, monkeypatch, tmp_path):
+    now = 0
+
+    def sleep(_):
+        nonlocal now
+        now += 20
+        if now == 1000:
+            syncer.is_stuck.set()
+            wait_until(lambda: syncer.listener.fileno() == -1, "the port to close")
+
+    monkeypatch.setattr(join, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
+    plugin = DiLoCoPlugin(syncer=syncer.address, learner_id=0, token=TOKEN)
+    learner = join.JoinedLearner(plugin, Mock(), [], learner_id=0, state_dir=tmp_path, max_restarts=0, grace_seconds=1)
+    with pytest.raises(SyncerUnreachableError, match="within 60 s"):
+        learner.run(Mock(), print)
+    assert 1000 < now <= 1060
