@@ -125,6 +125,7 @@ class Script:
             if member.stop_requested:
                 member.drain()
                 self._save(member, model, state)
+                member.depart()
             elif self.leaves:
                 member.leave("its user has stopped it")
             elif batch := member.next_batch() if member.feed else SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0):

@@ -77,6 +77,7 @@ def install() -> None:
                     setattr(module, key, substitutes[id(value)])
                 elif isinstance(value, type) and value.__bases__ == (threading.Thread,):
                     value.__bases__ = (threads.Thread,)
+    replace("cli.syncer:StartingPort", lambda *_: contextlib.ExitStack())  # would open a real port
     replace("cli.syncer:_watch", lambda *_: None)  # draws the live table
     replace("cli.syncer:_logging_to", lambda *_: contextlib.nullcontext())
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
