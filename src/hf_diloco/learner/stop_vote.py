@@ -18,7 +18,7 @@ class StopVote:
 
     Args:
         ranks: The ranks of the learner.
-        requested: Returns whether this rank was told to stop.
+        requested: Returns whether this rank must stop.
         short_step_seconds: The duration up to which a step is completed rather than abandoned.
 
     Attributes:
