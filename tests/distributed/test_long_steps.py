@@ -9,9 +9,19 @@ from train_long_steps import ACCUMULATION, NUM_COMPLETED_STEPS, NUM_EXAMPLES
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 
-@pytest.mark.parametrize("num_ranks", [1, 2])
-@pytest.mark.parametrize("api", ["trainer", "explicit", "attached"])
-def test_step_is_abandoned_and_its_data_is_trained_later(start_run, api, num_ranks):
+# The signal arrives in the second batch. In a step, two ranks need one more batch to agree.
+@pytest.mark.parametrize(
+    ("api", "num_ranks", "num_abandoned"),
+    [
+        ("trainer", 1, 2),
+        ("trainer", 2, 3),
+        ("evaluation", 2, 2),
+        ("attached", 1, 2),
+        ("attached", 2, 3),
+        ("explicit", 2, 3),
+    ],
+)
+def test_step_is_abandoned_and_its_data_is_trained_later(start_run, api, num_ranks, num_abandoned):
     run = start_run(script=Path(__file__).with_name("train_long_steps.py"), num_fragments=2, sync_every=100)
 
     def examples_by_rank(name, *, preempt):
@@ -21,7 +31,6 @@ def test_step_is_abandoned_and_its_data_is_trained_later(start_run, api, num_ran
 
     before = examples_by_rank("preempted", preempt=1)
     num_completed = NUM_COMPLETED_STEPS * ACCUMULATION
-    num_abandoned = 2 if num_ranks == 1 else 3  # the signal arrives in the second, and ranks need one more to agree
     assert list(map(len, before)) == [num_completed + num_abandoned] * num_ranks
     merged = [(one["steps"], one["tokens"]) for line in run.rounds() for one in line["participants"]]
     assert merged == [(NUM_COMPLETED_STEPS, num_completed * num_ranks)] * 2

@@ -1,4 +1,4 @@
-"""A script whose last rank receives SIGTERM early in a long step."""
+"""A script whose last rank receives SIGTERM early in a long step or an evaluation."""
 
 from __future__ import annotations
 
@@ -47,11 +47,13 @@ class Model(torch.nn.Module):
 
 
 def train_with_trainer(model: Model, rows: list, output_dir: Path) -> None:
+    evaluates = model.options.api == "evaluation" and model.options.preempt
     arguments = TrainingArguments(
         output_dir=str(output_dir), num_train_epochs=1, per_device_train_batch_size=1, use_cpu=True, report_to="none",
-        gradient_accumulation_steps=ACCUMULATION, save_strategy="no", disable_tqdm=True,
+        gradient_accumulation_steps=ACCUMULATION, save_strategy="no", disable_tqdm=True, prediction_loss_only=True,
+        eval_strategy="steps" if evaluates else "no", eval_steps=NUM_COMPLETED_STEPS, per_device_eval_batch_size=1,
     )  # fmt: skip
-    trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[DiLoCoCallback()])
+    trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[DiLoCoCallback()])
     trainer.train(resume_from_checkpoint=not model.options.preempt)
     print(f"{trainer.state.global_step} optimizer steps in total")
 
@@ -89,12 +91,12 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--output_dir", type=Path, required=True)
     parser.add_argument("--result", type=Path, required=True)
-    parser.add_argument("--api", choices=["trainer", "explicit", "attached"], required=True)
+    parser.add_argument("--api", choices=["trainer", "evaluation", "explicit", "attached"], required=True)
     parser.add_argument("--preempt", type=int, required=True, help="0 resumes the preempted learner")
     options, _ = parser.parse_known_args()
     Notice.short_step_seconds = 0.01  # makes these steps long, without shortening the time for the merges
     rows = [{"input_ids": torch.tensor([number])} for number in range(NUM_EXAMPLES)]
-    train = train_with_trainer if options.api == "trainer" else train_with_loop
+    train = train_with_trainer if options.api in ("trainer", "evaluation") else train_with_loop
     try:
         train(Model(options), rows, options.output_dir)
     except SystemExit as stop:

@@ -36,7 +36,12 @@ class Threads:
         self._threads, self._deaths = {}, {}
         self.num_started = 0
 
-    learner = World.learner
+    def learner(self, *args, **options):
+        """Create a learner that sends a heartbeat before its initial parameters, as one with a large model does."""
+        learner = World.learner(self, *args, **options)
+        supply = learner._supply
+        learner._supply = lambda: (learner.report_alive(), supply())
+        return learner
 
     def start(self, learner_id):
         self.num_started += 1

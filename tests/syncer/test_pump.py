@@ -46,6 +46,11 @@ def test_progress_reports_are_coalesced():
     ]
 
 
+def test_heartbeats_are_coalesced_without_losing_the_start_of_an_evaluation():
+    events = [one for step in range(9) for one in (Received(0, ms.Alive(begins_evaluation=step == 3)), progress(step))]
+    assert after_wait(events) == [Received(0, ms.Alive(begins_evaluation=True)), progress(8)]
+
+
 @pytest.mark.parametrize(
     "events",
     [

@@ -131,6 +131,8 @@ class Replay:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
 
     def _on_message(self, learner: _Learner, message: ms.Message, payload: Tensor | None) -> None:
+        if isinstance(message, ms.Alive):
+            return
         if isinstance(message, ms.Hello):
             self._welcome(learner, message)
         elif not learner.is_connected:

@@ -12,6 +12,7 @@ from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.syncer.shards.remote import RemoteShards
 
 _WAIT_POLL_SECONDS = 0.02
+_REPORTS = (ms.Progress, ms.DataReport, ms.Alive)
 
 
 class EventPump:
@@ -63,7 +64,7 @@ class EventPump:
             earlier = self._deferred[index]
             if earlier.learner_id != event.learner_id:
                 continue
-            if not isinstance(earlier, Received) or type(earlier.message) not in (ms.Progress, ms.DataReport):
+            if not isinstance(earlier, Received) or type(earlier.message) not in _REPORTS:
                 break
             if type(earlier.message) is type(event.message):
                 if (message := _combined(earlier.message, event.message)) is None:
@@ -76,6 +77,8 @@ class EventPump:
 
 
 def _combined(earlier: ms.Message, later: ms.Message) -> ms.Message | None:
+    if isinstance(earlier, ms.Alive) and earlier.begins_evaluation:
+        return earlier
     if not isinstance(earlier, ms.DataReport) or not isinstance(later, ms.DataReport):
         return later  # progress is cumulative
     if (
