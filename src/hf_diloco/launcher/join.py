@@ -100,6 +100,7 @@ class JoinedLearner:
             num_ranks=num_ranks,
         )
         self._num_stop_requests = 0
+        self._has_seen_start = False  # the syncer has answered that it is loading its run
         self._status = Status()
         self._status_at = time.monotonic()
 
@@ -118,7 +119,7 @@ class JoinedLearner:
             JoinError: The syncer is unreachable or rejects the auth token.
             DiLoCoError: The state directory is not usable.
         """
-        if not self._retry(self._refresh_status, reporter):
+        if not self._wait_for_status(reporter):
             return JoinOutcome.STOPPED
         if self._run_is_over():
             reporter.message("The run has already finished training. There is nothing to join.")
@@ -137,12 +138,28 @@ class JoinedLearner:
                 return JoinOutcome.STOPPED
             return self._supervise(state_dir / f"learner-{self._learner_id}.log", reporter, echo)
 
+    def _wait_for_status(self, reporter: Reporter) -> bool:
+        """Fetch the status of the run. Return False if the user requests a stop in the meantime."""
+        if not self._retry(self._refresh_status, reporter):
+            return False
+        if not (self._has_seen_start and self._run_is_over()):
+            return True
+        # A syncer that extends a finished run serves the old status until it has written its first one.
+        written_at = self._status.time
+
+        def fetch_newer() -> None:
+            self._refresh_status()
+            if self._status.time == written_at:
+                raise _StartingError
+
+        return self._retry(fetch_newer, reporter)
+
     def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
         """Retry a request until the syncer responds. Return False if the user requests a stop in the meantime."""
         address = self._connection.syncer
         timeout = self._connection.join_timeout_seconds
         deadline = time.monotonic() + timeout
-        has_reported = is_starting = False
+        has_reported = False
         while not self._num_stop_requests:
             try:
                 request()
@@ -150,9 +167,9 @@ class JoinedLearner:
             except JoinError:  # includes AuthenticationError, which is also an OSError
                 raise
             except _StartingError:
-                if not is_starting:
+                if not self._has_seen_start:
                     reporter.message(f"The syncer at {address} is still loading its run. Waiting until it is ready...")
-                    is_starting = True
+                    self._has_seen_start = True
                 time.sleep(_STARTING_RETRY_SECONDS)
                 deadline = time.monotonic() + timeout
             except (OSError, EOFError, ValueError) as error:

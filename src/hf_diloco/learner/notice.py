@@ -34,7 +34,7 @@ class Notice:
         return _STEP_SHARE * self.seconds
 
     def after(self, elapsed_seconds: float) -> Notice:
-        """Return the rest of the notice. A process that has outlived its notice was not given one, so it starts again."""
+        """Return the rest of the notice. If the process has outlived it, no SIGKILL is coming, so it restarts."""
         if elapsed_seconds >= self.seconds:
             return self
         share = 1 - elapsed_seconds / self.seconds
