@@ -33,6 +33,7 @@ from hf_diloco.syncer.disk.status_file import Status, as_status
 
 _REQUEST_SECONDS = 5.0
 _STATUS_EVERY_SECONDS = 2.0
+_STARTING_RETRY_SECONDS = 1.0
 
 
 class JoinOutcome(enum.Enum):
@@ -43,6 +44,10 @@ class JoinOutcome(enum.Enum):
     NO_SYNCER = enum.auto()  # it failed, and the syncer no longer responds
     REFUSED = enum.auto()  # it failed, and a restart would not help
     FAILED = enum.auto()
+
+
+class _StartingError(ConnectionError):
+    """The syncer has answered, but is still restoring or reading its run."""
 
 
 class JoinedLearner:
@@ -95,6 +100,7 @@ class JoinedLearner:
             num_ranks=num_ranks,
         )
         self._num_stop_requests = 0
+        self._has_seen_start = False  # the syncer has answered that it is loading its run
         self._status = Status()
         self._status_at = time.monotonic()
 
@@ -113,7 +119,7 @@ class JoinedLearner:
             JoinError: The syncer is unreachable or rejects the auth token.
             DiLoCoError: The state directory is not usable.
         """
-        if not self._retry(self._refresh_status, reporter):
+        if not self._wait_for_status(reporter):
             return JoinOutcome.STOPPED
         if self._run_is_over():
             reporter.message("The run has already finished training. There is nothing to join.")
@@ -132,6 +138,22 @@ class JoinedLearner:
                 return JoinOutcome.STOPPED
             return self._supervise(state_dir / f"learner-{self._learner_id}.log", reporter, echo)
 
+    def _wait_for_status(self, reporter: Reporter) -> bool:
+        """Fetch the status of the run. Return False if the user requests a stop in the meantime."""
+        if not self._retry(self._refresh_status, reporter):
+            return False
+        if not (self._has_seen_start and self._run_is_over()):
+            return True
+        # A syncer that extends a finished run serves the old status until it has written its first one.
+        written_at = self._status.time
+
+        def fetch_newer() -> None:
+            self._refresh_status()
+            if self._status.time == written_at:
+                raise _StartingError
+
+        return self._retry(fetch_newer, reporter)
+
     def _retry(self, request: Callable[[], None], reporter: Reporter) -> bool:
         """Retry a request until the syncer responds. Return False if the user requests a stop in the meantime."""
         address = self._connection.syncer
@@ -144,6 +166,12 @@ class JoinedLearner:
                 return True
             except JoinError:  # includes AuthenticationError, which is also an OSError
                 raise
+            except _StartingError:
+                if not self._has_seen_start:
+                    reporter.message(f"The syncer at {address} is still loading its run. Waiting until it is ready...")
+                    self._has_seen_start = True
+                time.sleep(_STARTING_RETRY_SECONDS)
+                deadline = time.monotonic() + timeout
             except (OSError, EOFError, ValueError) as error:
                 if time.monotonic() >= deadline:
                     raise SyncerUnreachableError(
@@ -158,10 +186,10 @@ class JoinedLearner:
 
     def _refresh_status(self) -> None:
         answer = ask(*self._connection.address, self._token, _REQUEST_SECONDS)
-        if not answer.status:
-            raise ConnectionError("it is still starting")
-        self._status, self._run_id = as_status(answer.status), answer.run_id
         self._status_at = time.monotonic()
+        if not answer.status:
+            raise _StartingError
+        self._status, self._run_id = as_status(answer.status), answer.run_id
 
     def _request_id(self, owner: str) -> None:
         check_transport(self._status.offers_rpc)
