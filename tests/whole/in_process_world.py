@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from children import DEADLINE_SECONDS, wait_until
-from faulty_links import FaultyHub, Weather
+from faulty_links import FaultyHub
 from torch import nn
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
@@ -49,11 +49,10 @@ class World:
         path: Path,
         *,
         seed: int | None = None,
-        weather: Weather | None = None,
         syncer_class: type[Syncer] = Syncer,
         **settings: Any,
     ) -> None:
-        self.hub = FaultyHub(seed=seed, weather=weather)
+        self.hub = FaultyHub(seed=seed)
         self.directory = RunDirectory(path / "run")
         self.syncer = syncer_class(SyncerConfig(**settings), self.hub, self.directory)
         self.models: dict[int, nn.Module] = {}
@@ -138,8 +137,8 @@ class DyingSyncer(Syncer):
 class RestartWorld(World):
     """An in-process run whose syncer can be killed and restarted."""
 
-    def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
-        super().__init__(path, seed=seed, weather=weather, syncer_class=DyingSyncer, **settings)
+    def __init__(self, path: Path, *, seed: int | None = None, **settings: Any) -> None:
+        super().__init__(path, seed=seed, syncer_class=DyingSyncer, **settings)
         self.settings = settings
 
     def kill_syncer(self) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from children import DEADLINE_SECONDS, wait_until
-from faulty_links import FaultyHub, Weather
-from random_runs import KillableWorld
+from faulty_links import FaultyHub
+from killable_world import KillableWorld
 
 from hf_diloco.core.messages import ShardEndpoint
 from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
@@ -20,11 +20,10 @@ from hf_diloco.syncer.shards.service import ShardService
 class ShardedWorld(KillableWorld):
     """An in-process run with one thread, directory and port per shard. A restarted shard gets a new port."""
 
-    def __init__(self, path: Path, *, seed: int | None = None, weather: Weather | None = None, **settings: Any) -> None:
-        super().__init__(path, seed=seed, weather=weather, **settings)
+    def __init__(self, path: Path, *, seed: int | None = None, **settings: Any) -> None:
+        super().__init__(path, seed=seed, **settings)
         self.path = path
         self._seed = seed
-        self._weather = weather
         self.ports: list[FaultyHub] = []
         self.shards: dict[int, tuple[ShardService, threading.Thread]] = {}
         self._connect, self.hub.connect = self.hub.connect, self._connect_learner
@@ -36,7 +35,7 @@ class ShardedWorld(KillableWorld):
 
     def shard(self, index: int, path: Path | None = None) -> ShardService:
         port = len(self.ports)
-        hub = FaultyHub(seed=None if self._seed is None else self._seed + 1000 * (port + 1), weather=self._weather)
+        hub = FaultyHub(seed=None if self._seed is None else self._seed + 1000 * (port + 1))
         self.ports.append(hub)
 
         def listen(_timeout_seconds: float) -> tuple[FaultyHub, ShardEndpoint]:

@@ -12,6 +12,7 @@ import torch
 from children import DEADLINE_SECONDS, wait_until
 from faulty_links import FaultyHub
 from in_process_world import World, make_model, parameters, train, wait_for_merges
+from killable_world import KillableWorld, check_run
 from ranked import RankedLearner
 from torch import nn
 
@@ -46,6 +47,31 @@ def test_multi_rank_and_single_rank_learners_train_together(tmp_path: Path, wire
     assert row["tokens_merged"] + row["tokens_overwritten"] == pytest.approx(row["tokens_trained"], abs=1), row
     if on_arrival == "carry":
         assert row["tokens_merged"] == row["tokens_trained"]
+
+
+def test_multi_rank_learner_loses_nothing_when_the_syncer_or_its_link_fails(tmp_path: Path) -> None:
+    world = KillableWorld(tmp_path, seed=0, expected_learners=2, num_fragments=3, sync_every=4, finish_wait_seconds=0.0)
+    ranked = RankedLearner(world, 0, steps=ENDLESS).start()
+    enough = threading.Event()
+    world.start_learner(1, steps=ENDLESS, until=enough)
+
+    def wait_until_merged() -> None:
+        first = len(world.tape("round"))
+        wait_until(
+            lambda: any(len(line["participants"]) == 2 for line in world.tape("round")[first + 3 :]), "a joint merge"
+        )
+
+    wait_until_merged()
+    world.kill_syncer()
+    world.restart_syncer()
+    wait_until_merged()
+    world.hub.drop(0, "dropped by the test")
+    wait_until_merged()
+    enough.set()
+    world.join()
+    ranked.check_ranks_agree()
+    assert ranked.ended[0] == "finished"
+    check_run(world, 2, carry=True)
 
 
 def test_ranks_evaluate_global_model_then_restore_local_model(tmp_path: Path) -> None:

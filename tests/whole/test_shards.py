@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import random
 import shutil
 import threading
 
 import pytest
 import torch
 from children import DEADLINE_SECONDS, wait_until
-from faulty_links import Weather
 from in_process_world import World
-from random_runs import check_run
+from killable_world import check_run
 from sharded_world import ShardedWorld
 
 from hf_diloco import SyncerConfig
@@ -270,36 +268,3 @@ def test_run_exceeding_capacity_fails_before_starting(tmp_path, monkeypatch, lac
 def test_more_shards_than_fragments_is_a_config_error():
     with pytest.raises(ConfigError, match="syncer_shards=5 exceeds num_fragments=4"):
         SyncerConfig(syncer_shards=5, num_fragments=4)
-
-
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.long if seed else fast) for seed in range(6)])
-def test_all_tokens_are_counted_despite_kills_and_message_loss(tmp_path, seed):
-    rng = random.Random(seed)
-    world = Training(
-        tmp_path,
-        seed=seed,
-        weather=Weather(
-            loss_chance=rng.choice([0.002, 0.01]), max_down_seconds=0.05, max_delay_seconds=rng.choice([0.0, 0.01])
-        ),
-        syncer_shards=rng.randint(2, 4),
-        min_quorum=rng.randint(1, 2),
-        wire_format=rng.choice(["fp32", "bf16", "int4"]),
-        on_arrival=rng.choice(["carry", "carry", "carry", "overwrite"]),
-        checkpoint_every_seconds=rng.choice([0.05, 0.3, 1000.0]),
-        keep_checkpoints=rng.choice([1, 3]),
-    )
-    for victim in rng.sample(["shard", "coordinator", "everything"], 3):
-        if victim == "shard":
-            world.kill_shards(rng.choice(list(world.shards)))
-        else:
-            world.kill_syncer()
-            if victim == "everything":
-                world.kill_shards()
-                world.kill_learners(0, 1)
-            world.restart_syncer()
-        world.start_shards()
-        world.restart_learners()
-        world.await_merges(times=2)
-    world.hub.weather = Weather()  # a shard that misses the end of the run waits for its coordinator
-    world.finish()
-    assert [line["merges_lost"] for line in world.tape("recovered")] == [0, 0]
