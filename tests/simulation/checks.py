@@ -17,10 +17,12 @@ from hf_diloco.report.timeline import Timeline
 from hf_diloco.syncer.disk import events
 from hf_diloco.syncer.disk.tape import read_events
 from simulation.disk import ROOT
-from simulation.scenario import NUM_MARKS
+from simulation.scenario import BATCH_SIZE, NUM_MARKS
 from simulation.scheduler import scheduler
 from simulation.world import Run, World
 
+# These undo merges, or can keep a learner away from the final ones. So can a long evaluation.
+_MAY_LOSE_STEPS = ("restore", "cut_power", "fill_disk", "partition", "freeze", "hang")
 _MIN_MARK = 1e-5  # far below the weight of any update
 _MAX_RESIDUE = 0.02  # a learner sends its rounding errors later, even those of an update that was lost
 
@@ -57,9 +59,10 @@ class FinishedRun:
         self._check_models()
         self._check_merges()
         self._check_tokens()
+        self._check_losses()
         if self._world.scenario.data != "own" and not self._continues_lost_run:
             self._check_coverage()
-        if not self._continues_lost_run:
+        if self._run is self._world.main:
             kept = {path.read_bytes() for path in (ROOT / "learners").rglob("marks")}
             expect(kept.issuperset(self._world.only_copies), "only copy: the last checkpoint of a lost run is deleted")
 
@@ -77,9 +80,8 @@ class FinishedRun:
                 is_equal = all(torch.equal(held[name], tensor) for name, tensor in self._model.items())
                 expect(is_equal, f"model: {service.name} ends with other parameters than the syncer")
 
-    def _surviving_merges(self) -> list[events.Round]:
+    def _surviving_merges(self, tape: list[events.Event], merges: list[events.Round]) -> list[events.Round]:
         """Return the merges that no recovery has undone, and check that each version has only one value."""
-        merges: list[events.Round] = []
         digests: dict[tuple[int, tuple[int, int]], str] = {}
         applied: dict[tuple[int, int], tuple[int, int]] = {}
 
@@ -87,7 +89,7 @@ class FinishedRun:
             is_same = digests.setdefault((index, version), digest) == digest
             expect(is_same, f"versions: fragment {index} has two values at {version}")
 
-        for event in self._tape:
+        for event in tape:
             if isinstance(event, events.Round):
                 earlier = [merge.version for merge in merges if merge.fragment_index == event.fragment_index]
                 expect(all(version < event.version for version in earlier), f"versions: {event} goes back")
@@ -107,7 +109,7 @@ class FinishedRun:
 
     def _check_merges(self) -> None:
         """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
-        for merge in self._surviving_merges():
+        for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
                 marks = _marks(decode(payload, update.wire_format, (NUM_MARKS,)).abs() > 0.5)
@@ -123,15 +125,49 @@ class FinishedRun:
                 expect(not missing, f"merges: fragment {index} lacks the merged steps {missing}")
 
     def _check_tokens(self) -> None:
-        status, steps = self._status, self._world.steps
-        in_model = sum(len(steps[mark].examples) for marks in self._marks for mark in marks) / len(self._marks)
+        status, in_model = self._status, self._tokens_in_model()
         rounding = 0.5 * len(status.learners) + 0.01
-        merged = status.departed_tokens_merged + sum(row.tokens_merged for row in status.learners)
+        merged = status.tokens.merged
         expect(abs(merged - in_model) <= rounding, f"status: {merged} tokens merged, but the model has {in_model:g}")
         reported = Timeline().read(self._tape).tokens.merged
         expect(abs(reported - in_model) <= rounding, f"report: {reported:g} tokens, but the model has {in_model:g}")
         if "Trained on" in self._summary:
             expect(f"Trained on {count(merged)} tokens" in self._summary, f"summary: {self._summary}")
+
+    def _check_losses(self) -> None:
+        """Check that the steps which the model lacks are reported, and that nothing is lost without a cause."""
+        run, tokens = self._run, self._status.tokens
+        rounding = len(self._status.learners) * (1 + run.faults.count("roll_back"))
+        trained: Counter[int] = Counter()  # by process
+        for step in self._world.steps[run.first_mark :]:
+            trained[step.pid] += len(step.examples)
+        expect(tokens.pending <= rounding, f"losses: tokens are pending after the end: {tokens}")
+        expect(sum(tokens) <= trained.total() + rounding, f"losses: {trained.total()} were trained, not {tokens}")
+        if not run.has_had("cut_power", "fill_disk"):
+            num_lost = sum(event.merges_lost for event in self._tape if isinstance(event, events.Recovered))
+            expect(not num_lost, f"losses: {num_lost} merges were lost, although no disk has failed")
+
+        # A process that is killed cannot report its last steps, but one that receives the final model can.
+        rows = {row.learner_id: row for row in self._status.learners}
+        for service, script in run.learners.items():
+            if script.final_model is not None and (row := rows.get(script.learner_id)) and row.finished:
+                pid = service.process.pid
+                num_missing = trained[pid] - self._tokens_in_model(pid)
+                expect(num_missing <= row.tokens_lost + 1, f"losses: {num_missing:g} tokens are missing: {row}")
+                if not run.has_had(*_MAY_LOSE_STEPS) and "eval_every" not in run.options:
+                    expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
+
+        scenario = self._world.scenario
+        if run.job.num_epochs is None and "Trained on" in self._summary and not self._continues_lost_run:
+            planned = run.job.num_steps * scenario.num_learners * BATCH_SIZE
+            lost = tokens.lost - sum(row.tokens_overwritten for row in rows.values())
+            if min(planned - tokens.merged, lost) > 0.15 * planned:
+                expect("fewer tokens" in self._summary, f"summary: it hides {lost} lost tokens\n{self._summary}")
+
+    def _tokens_in_model(self, pid: int | None = None) -> float:
+        """Count the merged tokens of one process or of all, as the mean over the fragments."""
+        steps = (self._world.steps[mark] for marks in self._marks for mark in marks)
+        return sum(len(step.examples) for step in steps if pid in (None, step.pid)) / len(self._marks)
 
     def _check_coverage(self) -> None:
         steps, num_epochs = self._world.steps, self._run.job.num_epochs
@@ -156,5 +192,5 @@ class FinishedRun:
         if num_epochs is not None:
             num_missing = num_epochs * self._world.scenario.num_examples - at_most
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")
-        if self._world.scenario.bad_example is None and "roll_back" not in self._run.faults:
+        if self._world.scenario.bad_example is None and not self._run.has_had("roll_back"):
             expect(not coverage.num_skipped, f"coverage: good data was skipped: {coverage}")

@@ -9,8 +9,8 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 
-from hf_diloco.errors import LearnerEvictedError, LearnerRefusedError
-from hf_diloco.syncer.disk.rollback import all_checkpoints
+from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError
+from hf_diloco.syncer.disk.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network
@@ -130,9 +130,25 @@ def change_settings(world: World, run: Run) -> None:
     _restart(world, run)
 
 
+def reshard(world: World, run: Run) -> None:
+    """Change the number of shards, which needs a graceful stop that has collected all fragments."""
+    run.syncer.stop(grace_seconds=30 * max(world.scenario.step_seconds, 1))
+    if run.syncer.process and any("The global model is in" in text for text in run.syncer.process.output):
+        _stop(world, run.servers)
+        run.options["syncer_shards"] = world.rng.randint(1, run.options["num_fragments"])
+        scheduler.note(f"  to {run.options['syncer_shards']} shards")
+    _restart(world, run)
+
+
 def roll_back(world: World, run: Run) -> None:
-    _stop(world, [*run.learners, *run.servers])
-    if run.path.exists() and (steps := sorted(all_checkpoints(run.directory))):
+    """Roll back to any checkpoint. Learners that the operator forgets to stop are refused, and restart."""
+    forgets_learners = world.rng.random() < 0.3
+    _stop(world, run.servers)
+    if forgets_learners and not world.has_released:
+        _expect(list(run.learners), LearnerRefusedError)
+    else:
+        _stop(world, list(run.learners))
+    if not run.has_had("reshard") and (steps := run.checkpoint_steps()):
         run.options["rollback_to"] = world.rng.choice(steps)
         if world.scenario.data != "own" and world.rng.random() < 0.3:
             run.options["skip_data"] = True
@@ -177,14 +193,31 @@ def lose_run(world: World, run: Run) -> None:
 def copy_directory(world: World, run: Run) -> None:
     """Continue a copy of the run's directories beside the run. The copy is not given the mirror."""
     _stop(world, run.servers)
-    if len(world.runs) == 1 and run.path.exists() and all_checkpoints(run.directory):
-        options = {name: value for name, value in run.options.items() if name != "mirror"}
-        copy = Run(world, "copy", options, world.scenario.num_learners)
-        copy.job.num_steps, copy.job.num_epochs = run.job.num_steps, run.job.num_epochs
-        copy.first_mark, copy.faults = run.first_mark, list(run.faults)
+    if len(world.runs) == 1 and run.checkpoint_steps():
+        copy = run.offshoot("copy", without=("mirror",))
         shutil.copytree(run.disks, copy.disks)
         copy.start()
     run.start()
+
+
+def branch(world: World, run: Run) -> None:
+    """Train a few steps from a checkpoint of the run, while the run continues."""
+    if len(world.runs) > 1 or not (steps := run.checkpoint_steps()):
+        return
+    step, parent_tape = world.rng.choice(steps), list(read_events(run.directory.tape))
+    try:
+        hf_diloco("branch", run.path, ROOT / "branch" / "syncer", at=step)
+    except DiLoCoError as error:
+        scheduler.note(f"  it is refused: {error}")
+        if run.options["syncer_shards"] == 1 and step in run.checkpoint_steps() and not run.has_had("reshard"):
+            assert "Repeat the command" in str(error), error
+        return
+    scheduler.note(f"  at step {step}")
+    child = run.offshoot("branch", without=("mirror", "rollback_to", "skip_data"))
+    child.parent_tape = parent_tape
+    if child.job.num_epochs is None:
+        child.options["total_steps"] = child.job.num_steps = step + 12
+    _restart(world, child)
 
 
 # The mirror
@@ -195,6 +228,8 @@ def restore(world: World, run: Run) -> None:
     if world.wait_until(partial(mirror_checks.reports_success, world), 20):
         scheduler.note("  the disks are lost")
         _erase_disks(run)
+        if world.has_released:  # they would exit, although the restored run may need them
+            _stop(world, list(run.learners))
         _restart(world, run)
 
 
@@ -225,7 +260,7 @@ def add_user_files(world: World, run: Run) -> None:
 
 _OF_PROCESSES = [kill, kill_everything, kill_at_write, cut_power, fill_disk, preempt, partition, freeze]
 _OF_LEARNERS = [hang, write_nan, join, leave, evict]
-_COMMANDS = [change_settings, roll_back, roll_back, roll_back, extend]
+_COMMANDS = [change_settings, reshard, branch, branch, roll_back, roll_back, roll_back, extend]
 _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
 
 

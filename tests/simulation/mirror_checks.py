@@ -32,7 +32,7 @@ def check_mirror(world: World) -> None:
     expect(bucket.writers <= {run.syncer.name}, f"mirror owner: it was changed by {sorted(bucket.writers)}")
     if not reports_success(world):
         is_excused = max(bucket.fails_until, bucket.denies_deletes_until, world.expired_at) > 0
-        is_excused |= bool({"preempt", "fill_disk"} & set(run.faults))
+        is_excused |= run.has_had("preempt", "fill_disk")
         expect(is_excused, f"mirror fails: on a healthy store: {run.status().mirror_error}")
         return
     final = read_model(run.directory.model)

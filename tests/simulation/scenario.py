@@ -63,7 +63,7 @@ def draw_scenario(seed: int) -> Scenario:
             latency_seconds=log_uniform(rng, 0.001, min(step_seconds, 0.3)),
             bytes_per_second=round(4 * NUM_MARKS / step_seconds * log_uniform(rng, 0.3, 100.0)),
             break_chance=rng.choice([0.0, 0.0, 0.002, 0.01]),
-            redial_seconds=max(step_seconds / 4, 0.2),
+            redial_seconds=min(max(step_seconds / 4, 0.2), 5.0),
         ),
         settings=_draw_settings(rng, step_seconds, num_learners),
     )
@@ -85,6 +85,7 @@ def _draw_settings(rng: random.Random, step_seconds: float, num_learners: int) -
         "eval_every": rng.choice([None, None, 9]),
         "save_every": rng.choice([None, None, 10]),
         "checkpoint_every_seconds": round(interval_seconds * rng.choice([10, 25, 1000])),
+        "keep_checkpoints": rng.choice([1, 3, 3]),
         "mirror_every_seconds": round(interval_seconds * rng.choice([10, 25])),
         "rollback_window_seconds": round(interval_seconds * rng.choice([0, 20])),
     }

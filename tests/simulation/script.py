@@ -30,7 +30,7 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
 from hf_diloco.integrations.shared.position import resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
-from hf_diloco.integrations.trainer.checkpoints import saved_position, set_aside_rolled_back
+from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from simulation.scenario import BATCH_SIZE, NUM_MARKS, Scenario
 from simulation.scheduler import current_process, scheduler
@@ -103,12 +103,13 @@ class Script:
             total_steps=self.job.num_steps,
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
+            resumed_from=saved.get("run_key", ""),
             is_training=lambda _: True,
             source=None if self.scenario.data == "own" else partial(self._source, saved),
         )
         member.join()
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
-        set_aside_rolled_back(SimpleNamespace(state=state, args=args), member)
+        protect_checkpoints(SimpleNamespace(state=state, args=args), member)
         try:
             with saving_on_failure(member, partial(self._save, member, model, state)):
                 self._train(member, model, state)

@@ -16,7 +16,7 @@ from simulation.script import BadExampleError
 from simulation.seams import send_signal
 from simulation.threads import Event, Thread
 
-_COMMANDS = typer.main.get_command(make_app("syncer", "shard", "evict", "export"))
+_COMMANDS = typer.main.get_command(make_app("syncer", "shard", "evict", "branch", "export"))
 
 
 def hf_diloco(*words: object, **options: Any) -> int:

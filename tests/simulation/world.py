@@ -12,6 +12,8 @@ from torch import Tensor
 from hf_diloco.core import messages as ms
 from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.syncer.disk.events import Event
+from hf_diloco.syncer.disk.rollback import all_checkpoints
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
 from simulation.disk import ROOT, disk
@@ -35,6 +37,7 @@ class World:
         self.expired_at = -1.0  # when the mirror last lost an object
         self.user_files: dict[str, bytes] = {}  # in the mirror
         self.only_copies: list[bytes] = []  # the learners' last checkpoints of a run that was lost
+        self.has_released = False  # a syncer has told a learner that the run is over
         self.runs: list[Run] = []
         disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
         network.reset(scenario.links, self._observe)
@@ -42,6 +45,7 @@ class World:
         self.main = Run(self, "main", scenario.settings | mirror, scenario.num_learners)
 
     def _observe(self, message: ms.Message, payload: Tensor | None) -> None:
+        self.has_released |= isinstance(message, ms.Released)
         if isinstance(message, ms.Update):
             self.updates[message.update_id, message.fragment_index] = message, payload.clone()
 
@@ -65,6 +69,7 @@ class Run:
         self.path = self.disks / "syncer"
         self.first_mark = 0  # earlier steps belong to a run that was lost
         self.faults: list[str] = []
+        self.parent_tape: list[Event] = []  # of the run that this one was branched from
         self._port = 1000 * len(world.runs)
         self.job = Job(f"127.0.0.1:{self._port}", world.scenario.num_steps, world.scenario.num_epochs)
         self.syncer = self._service("syncer", self._run_syncer)
@@ -91,6 +96,20 @@ class Run:
 
     def status(self) -> Status:
         return self.directory.load_status() if self.path.exists() else Status()
+
+    def checkpoint_steps(self) -> list[int]:
+        return sorted(all_checkpoints(self.directory)) if self.path.exists() else []
+
+    def has_had(self, *faults: str) -> bool:
+        return any(fault in self.faults for fault in faults)
+
+    def offshoot(self, name: str, *, without: tuple[str, ...]) -> Run:
+        """Return a second run with the same history and options. It has one learner and is not started yet."""
+        options = {key: value for key, value in self.options.items() if key not in without}
+        run = Run(self.world, name, options | {"min_quorum": 1}, 1)
+        run.job.num_steps, run.job.num_epochs = self.job.num_steps, self.job.num_epochs
+        run.first_mark, run.faults = self.first_mark, list(self.faults)
+        return run
 
     def start(self) -> None:
         for service in self.services:
