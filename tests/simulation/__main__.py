@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import argparse
 import gc
+import multiprocessing
 import os
 import resource
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 _ENVIRONMENT = {
@@ -26,15 +29,16 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("seeds", nargs="+", metavar="SEED|FIRST:STOP", help="a seed, or a range without its end")
     parser.add_argument("-v", "--logs", action="store_true", help="print each schedule with the logs of all processes")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only one line for each problem")
+    parser.add_argument("--until", metavar="TEXT", help="stop at the first problem that contains this text")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the files of each seed in DIR/SEED")
     return parser.parse_args()
 
 
-def run_seed(seed: int, args: argparse.Namespace) -> bool:
+def run_seed(seed: int, args: argparse.Namespace) -> list[str]:
     from simulation.simulate import simulate
 
     began_at = time.process_time()
-    with tempfile.TemporaryDirectory(prefix="simulation-", dir="/dev/shm") as temporary:
+    with tempfile.TemporaryDirectory() as temporary:
         directory = args.keep / str(seed) if args.keep else Path(temporary)
         directory.mkdir(parents=True, exist_ok=not args.keep)
         outcome = simulate(seed, directory)
@@ -48,7 +52,28 @@ def run_seed(seed: int, args: argparse.Namespace) -> bool:
     elif not args.quiet:
         print(f"seed {seed} passed: schedule {outcome.digest}, {time.process_time() - began_at:.2f} s ({faults})")
     sys.stdout.flush()
-    return not outcome.problems
+    return outcome.problems
+
+
+def run_in_child(seeds: list[int], args: argparse.Namespace, results: Connection) -> None:
+    for seed in seeds:
+        results.send(run_seed(seed, args))
+
+
+def problems_of(seeds: list[int], args: argparse.Namespace) -> Iterator[list[str]]:
+    """Yield the problems of each seed."""
+    context = multiprocessing.get_context("fork")
+    for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
+        batch = seeds[first : first + _SEEDS_PER_PROCESS]
+        reader, writer = context.Pipe(duplex=False)
+        child = context.Process(target=run_in_child, args=(batch, args, writer))
+        child.start()
+        writer.close()
+        try:
+            yield from (reader.recv() for _ in batch)
+        finally:
+            child.kill()
+            child.join()
 
 
 def main() -> int:
@@ -62,13 +87,15 @@ def main() -> int:
     from simulation.simulate import seams
 
     seams.install()
-    num_failed = 0
-    for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
-        if not os.fork():
-            os._exit(sum(not run_seed(seed, args) for seed in seeds[first : first + _SEEDS_PER_PROCESS]))
-        num_failed += abs(os.waitstatus_to_exitcode(os.wait()[1]))
+    num_run = num_failed = 0
+    with tempfile.TemporaryDirectory(prefix="simulation-", dir="/dev/shm") as tempfile.tempdir:
+        for problems in problems_of(seeds, args):
+            num_run += 1
+            num_failed += bool(problems)
+            if args.until and any(args.until in problem for problem in problems):
+                break
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    print(f"{num_failed} of {len(seeds)} seeds failed, in {usage.ru_utime + usage.ru_stime:.1f} CPU s", flush=True)
+    print(f"{num_failed} of {num_run} seeds failed, in {usage.ru_utime + usage.ru_stime:.1f} CPU s", flush=True)
     return int(num_failed > 0)
 
 

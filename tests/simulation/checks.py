@@ -40,7 +40,14 @@ def _marks(is_marked: torch.Tensor) -> set[int]:
     return set(is_marked.nonzero().flatten().tolist())
 
 
-class FinishedRun:
+def check_run(world: World, run: Run) -> None:
+    if run.directory.model.exists():
+        _FinishedRun(world, run).check()
+    else:
+        scheduler.fail("model: the syncer exits with 0, but there is none")
+
+
+class _FinishedRun:
     """The files and output of a run whose syncer has exited with code 0."""
 
     def __init__(self, world: World, run: Run) -> None:

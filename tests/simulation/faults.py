@@ -209,9 +209,10 @@ def branch(world: World, run: Run) -> None:
         hf_diloco("branch", run.path, ROOT / "branch" / "syncer", at=step)
     except DiLoCoError as error:
         scheduler.note(f"  it is refused: {error}")
-        if run.options["syncer_shards"] == 1 and step in run.checkpoint_steps() and not run.has_had("reshard"):
-            assert "Repeat the command" in str(error), error
-        return
+        is_on_other_hosts = run.options["syncer_shards"] > 1 or run.has_had("reshard")
+        if is_on_other_hosts or step not in run.checkpoint_steps() or "Repeat the command" in str(error):
+            return
+        raise
     scheduler.note(f"  at step {step}")
     child = run.offshoot("branch", without=("mirror", "rollback_to", "skip_data"))
     child.parent_tape = parent_tape

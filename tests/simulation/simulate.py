@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from simulation import seams
-from simulation.checks import FinishedRun
+from simulation.checks import check_run
 from simulation.faults import draw_faults
 from simulation.mirror_checks import check_mirror
 from simulation.scenario import Scenario, draw_scenario
@@ -65,8 +65,8 @@ def _operate(world: World) -> None:
     patience = _PATIENCE_STEPS + _PATIENCE_SECONDS / world.scenario.step_seconds
     if world.wait_until(lambda: all(run.syncer.is_done for run in world.runs), patience):
         for run in world.runs:
-            FinishedRun(world, run).check()
-        if world.scenario.has_mirror:
+            check_run(world, run)
+        if world.scenario.has_mirror and not scheduler.problems:
             check_mirror(world)
     else:
         status = next(run for run in world.runs if not run.syncer.is_done).status()
