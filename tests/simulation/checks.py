@@ -78,6 +78,7 @@ class _FinishedRun:
         expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
         if job.num_epochs is None:
             expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
+            expect(job.reached_step >= job.num_steps, f"early end: no learner has passed step {job.reached_step}")
 
     def _check_models(self) -> None:
         expect(all(tensor.isfinite().all() for tensor in self._model.values()), "model: it is not finite")

@@ -5,6 +5,7 @@ Each function returns as soon as its fault has begun, so the next one often stri
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable
 from functools import partial
@@ -96,7 +97,9 @@ def freeze(world: World, run: Run) -> None:
 
 
 def hang(world: World, run: Run) -> None:
-    run.learners[_choose(world, list(run.learners))].pause_seconds = 3 * _duration(world)
+    """Block a learner's training thread for a while or, if steps are long, until the launcher kills it."""
+    is_permanent = world.scenario.step_seconds > 3 and world.rng.random() < 0.5
+    run.learners[_choose(world, list(run.learners))].pause_seconds = math.inf if is_permanent else 3 * _duration(world)
 
 
 def write_nan(world: World, run: Run) -> None:

@@ -36,6 +36,7 @@ from simulation.scenario import BATCH_SIZE, NUM_MARKS, Scenario
 from simulation.scheduler import current_process, scheduler
 
 _SAVE_TOTAL_LIMIT = 2
+_WATCHDOG_SECONDS = 600.0  # until the launcher kills a learner that hangs
 _accelerator = cache(partial(Accelerator, cpu=True))
 
 
@@ -53,11 +54,12 @@ class Step(NamedTuple):
 
 @dataclass
 class Job:
-    """The arguments that all learners of a run are started with."""
+    """The arguments that all learners of a run are started with, and the highest global step of any of them."""
 
     address: str
     num_steps: int
     num_epochs: int | None
+    reached_step: int = 0
 
 
 class Marks(torch.nn.Module):
@@ -132,12 +134,16 @@ class Script:
                 self._step(model, batch.inputs, batch.epoch)
                 state.global_step += 1
                 member.step(loss=1.0)
-                member.evaluate(self._evaluate)
+                self.job.reached_step = max(self.job.reached_step, member.learner.global_step)
+                member.evaluate(partial(self._evaluate, member))
                 if state.global_step % self.scenario.save_steps == 0:
                     self._save(member, model, state)
 
     def _step(self, model: Marks, examples: list[int], epoch: int) -> None:
         pause_seconds, self.pause_seconds = self.pause_seconds, 0.0
+        if pause_seconds == math.inf:
+            scheduler.sleep(_WATCHDOG_SECONDS)
+            current_process().kill()
         scheduler.sleep(pause_seconds + self.step_seconds * scheduler.rng.uniform(0.9, 1.1))
         assert len(self.steps) < NUM_MARKS, "the run does not end, although its learners keep training"
         with torch.enable_grad():  # all simulated threads share this flag
@@ -145,8 +151,10 @@ class Script:
         self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
         self.steps.append(Step(current_process().pid, examples, epoch))
 
-    def _evaluate(self) -> tuple[float, float]:
-        scheduler.sleep(self.step_seconds * scheduler.rng.choice([0.5, 2, 15]))
+    def _evaluate(self, member: membership.Membership) -> tuple[float, float]:
+        for _ in range(scheduler.rng.choice([1, 4, 30])):
+            scheduler.sleep(self.step_seconds / 2)
+            member.heartbeat.beat()
         return 1.0, 1.0
 
     def _load(self) -> tuple[Marks, TrainerState]:

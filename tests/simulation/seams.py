@@ -41,6 +41,7 @@ _POLLING_STEPS = {
     "learner.exchange:_RECEIVE_SECONDS": 1.0,
     "learner.exchange:_PAUSE_SECONDS": 0.5,
     "links.sharded:_POLL_SECONDS": 1.0,
+    "processes.heartbeat:_INTERVAL_SECONDS": 4.0,
     "syncer.checkpointing:_POLL_SECONDS": 0.1,
     "syncer.evictions:_READ_EVERY_SECONDS": 3.0,
     "syncer.mirror.background:_POLL_SECONDS": 0.5,
@@ -80,6 +81,7 @@ def install() -> None:
     replace("cli.syncer:_watch", lambda *_: None)  # draws the live table
     replace("cli.syncer:_logging_to", lambda *_: contextlib.nullcontext())
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
+    replace("processes.heartbeat:_MainThreadProbe", lambda: None)  # inspects the native thread
     fsspec.register_implementation("simulated", StoreFileSystem)
     sys.addaudithook(audit)
     logging.basicConfig(handlers=[_Log()], force=True)

@@ -107,7 +107,7 @@ class Run:
         """Return a second run with the same history and options. It has one learner and is not started yet."""
         options = {key: value for key, value in self.options.items() if key not in without}
         run = Run(self.world, name, options | {"min_quorum": 1}, 1)
-        run.job.num_steps, run.job.num_epochs = self.job.num_steps, self.job.num_epochs
+        vars(run.job).update(vars(self.job), address=run.job.address)
         run.first_mark, run.faults = self.first_mark, list(self.faults)
         return run
 

@@ -1,0 +1,81 @@
+"""Checks that random seeds find known bugs when their fixes are removed. Run it with `make test-reverts`.
+
+Each case edits a copy of the source, and simulates the seeds from 0 upwards until one reports the expected problem.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+HERE = Path(__file__).parent
+SEEDS = "0:200"  # those that CI runs, and that pass without the edits
+
+
+class Edit(NamedTuple):
+    source: str  # relative to the package
+    old: str
+    new: str
+
+
+DELETES_UNKNOWN_FILES = Edit(
+    "syncer/mirror/final_model.py", "(owned & sizes.keys()) - model.keys()", "sizes.keys() - local.keys()"
+)
+
+# By bug, the expected problem and the edits that bring the bug back.
+REVERTS = {
+    "a restart after a rollback ends the run": (
+        "early end:",
+        Edit(
+            "syncer/run.py",
+            "gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left)",
+            "gone_learners=[who for who in self.ledger.accounts if getattr(self.rounds.members.get(who), 'left', 1)]",
+        ),
+    ),
+    "the mirror deletes the user's files": ("mirror deletes: the user's files", DELETES_UNKNOWN_FILES),
+    "the mirror deletes its final model": (
+        "mirror deletes: the final model",
+        DELETES_UNKNOWN_FILES,
+        Edit("syncer/mirror/final_model.py", "if not lacking:", "if False:"),
+    ),
+    "a copy of the run takes over the mirror": (
+        "mirror owner:",
+        Edit("syncer/mirror/ownership.py", "not stored.location.is_same_directory(location)", "False"),
+    ),
+    "a fresh node erases a lost run": (
+        "only copy:",
+        Edit("core/ancestry.py", "else Relation.FOREIGN", "else Relation.OWN"),
+    ),
+    "expired objects are not uploaded again": (
+        "no intact copy",
+        Edit("syncer/mirror/upload.py", " if sizes.get(key) == sources[key].stat().st_size", ""),
+    ),
+    "a restored run hides its lost tokens": (
+        "summary: it hides",
+        Edit("launcher/outcome.py", "elif _has_lost_planned_tokens(status):", "elif False:"),
+    ),
+    "the report counts undone steps": (
+        "report:",
+        Edit("report/timeline.py", "merged + corrections.merged", "merged"),
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", REVERTS)
+def test_random_seeds_find_the_bug(tmp_path, bug):
+    problem, *edits = REVERTS[bug]
+    package = shutil.copytree(HERE.parents[1] / "src" / "hf_diloco", tmp_path / "hf_diloco")
+    for edit in edits:
+        text = (package / edit.source).read_text()
+        assert text.count(edit.old) == 1, "the source has changed: update this case"
+        (package / edit.source).write_text(text.replace(edit.old, edit.new))
+    command = [sys.executable, HERE, SEEDS, "--quiet", "--until", problem]
+    result = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True)
+    print(result.stdout)
+    assert problem in result.stdout, result.stderr
