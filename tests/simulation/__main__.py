@@ -7,6 +7,7 @@ import gc
 import multiprocessing
 import os
 import resource
+import shutil
 import sys
 import tempfile
 import time
@@ -39,9 +40,9 @@ def run_seed(seed: int, args: argparse.Namespace) -> list[str]:
 
     began_at = time.process_time()
     with tempfile.TemporaryDirectory() as temporary:
-        directory = args.keep / str(seed) if args.keep else Path(temporary)
-        directory.mkdir(parents=True, exist_ok=not args.keep)
-        outcome = simulate(seed, directory)
+        outcome = simulate(seed, Path(temporary))
+        if args.keep:
+            shutil.copytree(temporary, args.keep / str(seed))
     faults = ", ".join(outcome.faults) or "no fault"
     if args.logs or (outcome.problems and not args.quiet):
         print(outcome.schedule(with_logs=args.logs))

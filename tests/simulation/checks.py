@@ -21,8 +21,8 @@ from simulation.scenario import BATCH_SIZE, NUM_MARKS
 from simulation.scheduler import scheduler
 from simulation.world import Run, World
 
-# These undo merges, or can keep a learner away from the final ones. So can a long evaluation.
-_MAY_LOSE_STEPS = ("restore", "cut_power", "fill_disk", "partition", "freeze", "hang")
+# These undo or reject merges, or can keep a learner away from the final ones. So can a long evaluation.
+_MAY_LOSE_STEPS = ("restore", "cut_power", "fill_disk", "partition", "freeze", "hang", "write_nan")
 _MIN_MARK = 1e-5  # far below the weight of any update
 _MAX_RESIDUE = 0.02  # a learner sends its rounding errors later, even those of an update that was lost
 
@@ -78,7 +78,8 @@ class _FinishedRun:
         expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
         if job.num_epochs is None:
             expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
-            expect(job.reached_step >= job.num_steps, f"early end: no learner has passed step {job.reached_step}")
+            reached = max(clock.global_step for clock in job.clocks)
+            expect(reached >= job.num_steps, f"early end: no learner has passed step {reached}")
 
     def _check_models(self) -> None:
         expect(all(tensor.isfinite().all() for tensor in self._model.values()), "model: it is not finite")
@@ -162,7 +163,8 @@ class _FinishedRun:
                 pid = service.process.pid
                 num_missing = trained[pid] - self._tokens_in_model(pid)
                 expect(num_missing <= row.tokens_lost + 1, f"losses: {num_missing:g} tokens are missing: {row}")
-                if not run.has_had(*_MAY_LOSE_STEPS) and "eval_every" not in run.options:
+                has_taken_part = self._tokens_in_model(pid) > 0  # else it may have joined during the final merges
+                if has_taken_part and not run.has_had(*_MAY_LOSE_STEPS) and "eval_every" not in run.options:
                     expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
 
         scenario = self._world.scenario

@@ -10,7 +10,7 @@ import json
 import math
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerState
 
 from hf_diloco import DiLoCoPlugin
+from hf_diloco.core.pace import Clock
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
@@ -54,12 +55,12 @@ class Step(NamedTuple):
 
 @dataclass
 class Job:
-    """The arguments that all learners of a run are started with, and the highest global step of any of them."""
+    """The arguments that all learners of a run are started with, and the global step of each of their processes."""
 
     address: str
     num_steps: int
     num_epochs: int | None
-    reached_step: int = 0
+    clocks: list[Clock] = field(default_factory=list)
 
 
 class Marks(torch.nn.Module):
@@ -109,6 +110,7 @@ class Script:
             is_training=lambda _: True,
             source=None if self.scenario.data == "own" else partial(self._source, saved),
         )
+        self.job.clocks.append(member.learner.clock)
         member.join()
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
         protect_checkpoints(SimpleNamespace(state=state, args=args), member)
@@ -134,7 +136,6 @@ class Script:
                 self._step(model, batch.inputs, batch.epoch)
                 state.global_step += 1
                 member.step(loss=1.0)
-                self.job.reached_step = max(self.job.reached_step, member.learner.global_step)
                 member.evaluate(partial(self._evaluate, member))
                 if state.global_step % self.scenario.save_steps == 0:
                     self._save(member, model, state)

@@ -107,7 +107,7 @@ class Run:
         """Return a second run with the same history and options. It has one learner and is not started yet."""
         options = {key: value for key, value in self.options.items() if key not in without}
         run = Run(self.world, name, options | {"min_quorum": 1}, 1)
-        vars(run.job).update(vars(self.job), address=run.job.address)
+        vars(run.job).update(vars(self.job), address=run.job.address, clocks=list(self.job.clocks))
         run.first_mark, run.faults = self.first_mark, list(self.faults)
         return run
 

@@ -16,6 +16,7 @@ from msgspec import Meta, Struct, field
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.syncer.disk.files import flush
 
 NAME = "status.json"
 NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
@@ -159,6 +160,8 @@ def write_status(path: Path, status: Mapping[str, Any]) -> None:
     """Write the status file atomically, adding the current host, process ID and time."""
     temporary = path.with_suffix(".tmp")
     temporary.write_text(json.dumps({**status, "host": os.uname().nodename, "pid": os.getpid(), "time": time.time()}))
+    if status.get("state") in OVER:  # no later status would replace one that a power failure has emptied
+        flush(temporary)
     temporary.replace(path)
 
 
