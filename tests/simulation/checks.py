@@ -188,6 +188,8 @@ class _FinishedRun:
             and_, (Counter(one for mark in marks for one in steps[mark].examples) for marks in self._marks)
         )
         most_times = num_epochs or 2 + max(step.epoch for step in steps)
+        if self._world.scenario.data == "mixture":  # each source has epochs of its own
+            most_times = len(steps)
         at_most = sum(min(times, most_times) for times in in_model.values())
         expect(coverage.num_trained <= at_most, f"coverage: the model has only {at_most} examples: {coverage}")
         whole = [example for mark in reduce(and_, self._marks) for example in steps[mark].examples]
@@ -202,5 +204,5 @@ class _FinishedRun:
         if num_epochs is not None:
             num_missing = num_epochs * self._world.scenario.num_examples - at_most
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")
-        if self._world.scenario.bad_example is None and not self._run.has_had("roll_back"):
+        if not self._world.scenario.has_bad_data and not self._run.has_had("roll_back"):
             expect(not coverage.num_skipped, f"coverage: good data was skipped: {coverage}")

@@ -21,14 +21,19 @@ class Scenario:
     num_learners: int
     num_steps: int  # roughly, if the length is set in epochs
     num_epochs: int | None
-    data: Literal["table", "stream", "files", "own"]  # the syncer distributes all but the last kind
+    data: Literal["table", "stream", "files", "mixture", "own"]  # the syncer distributes all but the last kind
     file_sizes: tuple[int, ...]
     bad_example: int | None  # raises an error when it is collated
+    unreadable_example: int | None  # its file is damaged from there on
     save_steps: int  # between the checkpoints of a learner
     has_mirror: bool
     tape_part_bytes: int
     links: Quality
     settings: dict[str, Any]  # of the syncer
+
+    @property
+    def has_bad_data(self) -> bool:
+        return self.bad_example is not None or self.unreadable_example is not None
 
     @property
     def num_examples(self) -> int:
@@ -44,10 +49,10 @@ def draw_scenario(seed: int) -> Scenario:
     step_seconds = log_uniform(rng, 0.05, 120.0)
     num_learners = rng.choice([1, 1, 2, 2, 2, 2, 3])
     num_steps = rng.randint(16, 30)
-    data = rng.choice(4 * ["table"] + 3 * ["files"] + ["stream", "own"])
+    data = rng.choice(4 * ["table"] + 2 * ["files"] + ["mixture", "stream", "own"])
     num_epochs = rng.choice([None, 1, 1, 2]) if data == "table" else None
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
-    shares = [rng.choice([1, 1, 5]) for _ in range(rng.choice([2, 4, 12]) if data == "files" else 1)]
+    shares = [rng.choice([1, 1, 5]) for _ in range(rng.choice([2, 4, 12]) if data in ("files", "mixture") else 1)]
     return Scenario(
         step_seconds=step_seconds,
         num_learners=num_learners,
@@ -56,6 +61,7 @@ def draw_scenario(seed: int) -> Scenario:
         data=data,
         file_sizes=tuple(max(round(num_examples * share / sum(shares)), 9) for share in shares),
         bad_example=rng.randrange(16) if data != "own" and rng.random() < 0.15 else None,
+        unreadable_example=8 if data == "files" and rng.random() < 0.2 else None,
         save_steps=rng.randint(4, 12),
         has_mirror=rng.random() < 0.5,
         tape_part_bytes=rng.choice([20_000, 1 << 30, 1 << 30]),

@@ -42,7 +42,7 @@ _accelerator = cache(partial(Accelerator, cpu=True))
 
 
 class BadExampleError(ValueError):
-    """The scenario's bad example was collated."""
+    """The scenario's bad example was collated, or its damaged file was read."""
 
 
 class Step(NamedTuple):
@@ -194,17 +194,26 @@ def _describe_data(scenario: Scenario) -> Source:
 
 
 def _dataset(scenario: Scenario) -> Any:
+    sizes = scenario.file_sizes
+    files = [f"{sum(sizes[:index])}-{sum(sizes[: index + 1])}" for index in range(len(sizes))]
     if scenario.data == "files":
-        sizes = scenario.file_sizes
-        files = [f"{sum(sizes[:index])}-{sum(sizes[: index + 1])}" for index in range(len(sizes))]
-        return datasets.IterableDataset(ExamplesIterable(_read_files, {"files": files}))
+        return _stream_of(files, scenario.unreadable_example)
+    if scenario.data == "mixture":
+        return datasets.interleave_datasets([_stream_of(files[1:]), _stream_of(files[:1])], [0.7, 0.3], seed=0)
     rows = [{"id": example} for example in range(scenario.num_examples)]
     return rows if scenario.data == "table" else _Stream(rows)
 
 
-def _read_files(files: list[str]) -> Iterator[tuple[int, dict[str, int]]]:
+def _stream_of(files: list[str], unreadable: int | None = None) -> datasets.IterableDataset:
+    info = datasets.DatasetInfo(features=datasets.Features(id=datasets.Value("int64")))
+    return datasets.IterableDataset(ExamplesIterable(_read_files, {"files": files, "unreadable": unreadable}), info)
+
+
+def _read_files(files: list[str], unreadable: int | None) -> Iterator[tuple[int, dict[str, int]]]:
     for name in files:
         for example in range(*map(int, name.split("-"))):
+            if example == unreadable:
+                raise BadExampleError(f"the file {name} is damaged")
             yield example, {"id": example}
 
 
