@@ -156,6 +156,15 @@ class Executor:
     def __init__(self, max_workers: int = 1, thread_name_prefix: str = "") -> None:
         self._last: Thread | None = None
 
+    def __enter__(self) -> Executor:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+
+    def map(self, function: Callable[..., Any], *iterables: Iterable[Any]) -> Iterable[Any]:
+        return map(function, *iterables)
+
     def submit(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
         previous = self._last
