@@ -22,7 +22,7 @@ from simulation.scheduler import scheduler
 from simulation.world import Run, World
 
 # These undo or reject merges, or can keep a learner away from the final ones. So can a long evaluation.
-_MAY_LOSE_STEPS = ("restore", "cut_power", "fill_disk", "partition", "freeze", "hang", "write_nan")
+_MAY_LOSE_STEPS = ("restore", "cut_power", "fill_disk", "partition", "long_outage", "freeze", "hang", "write_nan")
 _MIN_MARK = 1e-5  # far below the weight of any update
 _MAX_RESIDUE = 0.02  # a learner sends its rounding errors later, even those of an update that was lost
 
@@ -121,7 +121,7 @@ class _FinishedRun:
         for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
-                marks = _marks(decode(payload, update.wire_format, (NUM_MARKS,)).abs() > 0.5)
+                marks = _marks(decode(payload, update.wire_format, (NUM_MARKS,)) < -0.5)
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
                 self._marks[merge.fragment_index].update(marks)
         for index, (counts, values) in enumerate(zip(self._marks, self._fragments, strict=True)):

@@ -15,7 +15,7 @@ from hf_diloco.syncer.disk.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network
-from simulation.scenario import log_uniform
+from simulation.scenario import LONG_RUN_STEPS, log_uniform
 from simulation.scheduler import scheduler
 from simulation.services import Service, hf_diloco
 from simulation.world import Run, World
@@ -78,6 +78,13 @@ def fill_disk(world: World, run: Run) -> None:
     disk.full_until[server.name] = scheduler.now + min(_duration(world), 200)
     server.excuses.append(lambda error: "No space left" in str(error))
 
+    def follows_advice(error: Exception) -> bool:  # a shard has lost merges that it could not write
+        if is_advised := "restart the coordinator and then the shard" in str(error):
+            run.syncer.kill()
+        return is_advised
+
+    server.excuses.append(follows_advice)
+
 
 def preempt(world: World, run: Run) -> None:
     _choose(world, run.services).terminate()
@@ -85,6 +92,11 @@ def preempt(world: World, run: Run) -> None:
 
 def partition(world: World, run: Run) -> None:
     network.partition(_choose(world, run.services).name, _duration(world))
+
+
+def long_outage(world: World, run: Run) -> None:
+    """Cut a process off for so long that the learners' parameters diverge from the global ones."""
+    network.partition(_choose(world, run.services).name, world.rng.uniform(35, 50) * world.scenario.step_seconds)
 
 
 def freeze(world: World, run: Run) -> None:
@@ -271,4 +283,5 @@ _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add
 def draw_faults(world: World) -> list[Fault]:
     kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
     kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
-    return world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))
+    faults = world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))
+    return [long_outage, *faults] if world.scenario.num_steps == LONG_RUN_STEPS else faults

@@ -10,6 +10,7 @@ from typing import Any, Literal
 from simulation.network import Quality
 
 BATCH_SIZE = 2
+LONG_RUN_STEPS = 60
 NUM_MARKS = 1024  # parameters in a fragment, and thus the most steps that a simulation can take
 
 
@@ -48,7 +49,7 @@ def draw_scenario(seed: int) -> Scenario:
     rng = random.Random(f"{seed} scenario")
     step_seconds = log_uniform(rng, 0.05, 120.0)
     num_learners = rng.choice([1, 1, 2, 2, 2, 2, 3])
-    num_steps = rng.randint(16, 30)
+    num_steps = rng.choice([*range(16, 30), LONG_RUN_STEPS])
     data = rng.choice(4 * ["table"] + 2 * ["files"] + ["mixture", "stream", "own"])
     num_epochs = rng.choice([None, 1, 1, 2]) if data == "table" else None
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
