@@ -168,7 +168,23 @@ def roll_back(world: World, run: Run) -> None:
         if world.scenario.data != "own" and world.rng.random() < 0.3:
             run.options["skip_data"] = True
         scheduler.note(f"  to step {run.options['rollback_to']}{', skipping data' * ('skip_data' in run.options)}")
+        if run.options["syncer_shards"] > 1:
+            for server in run.servers:
+                server.excuses.append(partial(_gives_up_rollback, run))
     _restart(world, run)
+
+
+def _gives_up_rollback(run: Run, error: Exception) -> bool:
+    """Resume without the rollback if it is refused, because a shard no longer has that checkpoint."""
+    if is_refused := any(text in str(error) for text in ("was not rolled back", "choose another step")):
+        _omit_rollback(run)
+        scheduler.call_at(scheduler.now, run.syncer.kill)
+    return is_refused
+
+
+def _omit_rollback(run: Run) -> None:
+    for name in ("rollback_to", "skip_data"):
+        run.options.pop(name, None)
 
 
 def extend(world: World, run: Run) -> None:
@@ -189,8 +205,7 @@ def _erase_disks(run: Run) -> None:
     for server in run.servers:
         server.stop()
     shutil.rmtree(run.disks, ignore_errors=True)
-    for name in ("rollback_to", "skip_data"):  # their checkpoint is gone
-        run.options.pop(name, None)
+    _omit_rollback(run)  # its checkpoint is gone
 
 
 def lose_run(world: World, run: Run) -> None:
