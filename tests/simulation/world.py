@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -123,8 +124,16 @@ class Run:
         script = Script(world.scenario, self.job, learner_id, output_dir, step_seconds, world.steps)
         service = self._service(f"learner-{learner_id}", partial(self._run_learner, script))
         service.excuses.append(lambda error: isinstance(error, SyncerUnreachableError | BadExampleError))
+        service.excuses.append(self._adopts_epochs)
         self.learners[service] = script
         return service
+
+    def _adopts_epochs(self, error: Exception) -> bool:
+        """Follow the advice of a run that has continued from a checkpoint from before its extension."""
+        found = re.search(r"epochs, but the run trains (\d+)", str(error))
+        if is_expected := bool(found) and self.has_had("roll_back", "restore", "branch"):
+            self.job.num_epochs = int(found[1])
+        return is_expected
 
     def _service(self, name: str, main: Callable[[], bool]) -> Service:
         return Service(f"{self.name}/{name}", main, self.world.scenario.step_seconds)

@@ -376,6 +376,7 @@ class RunCoordinator:
                     self.ledger.retire(action.learner_id)
                     self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
+                    self._updates.drop()  # now, because a shard that restarts during the save forgets the update
                     self.save()
                     if self.saved:  # else the syncer was stopped while a shard was missing
                         self._actions.extend(self.rounds.saved(time.monotonic()))
