@@ -57,7 +57,7 @@ REVERTS = {
         Edit("syncer/mirror/upload.py", " if sizes.get(key) == sources[key].stat().st_size", ""),
     ),
     "a restored run hides its lost tokens": (
-        "summary: it hides",
+        "summary: the restored run hides",
         Edit("launcher/outcome.py", "elif _has_lost_planned_tokens(status):", "elif False:"),
     ),
     "the report counts undone steps": (

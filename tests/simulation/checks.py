@@ -172,7 +172,8 @@ class _FinishedRun:
             planned = run.job.num_steps * scenario.num_learners * BATCH_SIZE
             lost = tokens.lost - sum(row.tokens_overwritten for row in rows.values())
             if min(planned - tokens.merged, lost) > 0.15 * planned:
-                expect("fewer tokens" in self._summary, f"summary: it hides {lost} lost tokens\n{self._summary}")
+                kind = "restored run" if run.has_had("restore") else "run"
+                expect("fewer tokens" in self._summary, f"summary: the {kind} hides {lost} tokens\n{self._summary}")
 
     def _tokens_in_model(self, pid: int | None = None) -> float:
         """Count the merged tokens of one process or of all, as the mean over the fragments."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError
+from hf_diloco.syncer.disk.saved_run import latest_run
 from hf_diloco.syncer.disk.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
@@ -41,9 +42,18 @@ def _stop(world: World, services: list[Service]) -> None:
 
 
 def _restart(world: World, run: Run) -> None:
-    """Start what an operator has stopped. The first attempt of the syncer often dies."""
-    if world.rng.random() < 0.5:
+    """Start what an operator has stopped. The first attempt of the syncer often dies, or is preempted."""
+    mishap = world.rng.choice([None, "kill", "kill", "preemption", "preemption"])
+    if mishap == "kill":
         run.syncer.kill_at_write(world.rng.randint(1, 120))
+    elif mishap == "preemption":  # while stopped learners still wait for their machines
+        for server in run.servers:
+            server.start()
+        world.wait_until(lambda: all(server.is_running for server in run.servers), 100)
+        scheduler.sleep(3 * world.scenario.step_seconds * world.rng.random())
+        scheduler.note(f"  {run.syncer.name} is preempted")
+        run.faults.append("preempt")
+        run.syncer.terminate()
     run.start()
 
 
@@ -192,6 +202,8 @@ def extend(world: World, run: Run) -> None:
     waits_for_end = run.job.num_epochs is not None or world.rng.random() < 0.5
     if waits_for_end and not world.wait_until(lambda: run.syncer.is_done, 200):
         return
+    if run.job.num_epochs is not None and not latest_run(run.directory).history(run.directory.tape).finished:
+        return  # it was stopped while it waited for a learner, and only --total-steps extends such a run at once
     _stop(world, [*run.learners, *run.servers])
     run.options["extend"] = True
     if run.job.num_epochs is None:

@@ -40,6 +40,7 @@ def check_mirror(world: World) -> None:
         scheduler.note("the model is moved away, and the syncer's command is repeated")
         shutil.rmtree(run.directory.model)
         hf_diloco("syncer", listen=run.job.address, run_dir=run.path, no_tls=True, mirror=run.options["mirror"])
+    expect("model/model.safetensors" in bucket.objects, "mirror deletes: the final model is gone")
     buckets["replica"] = Bucket(dict(bucket.objects))
     directory = RunDirectory(ROOT / "restored")
     try:
@@ -49,6 +50,5 @@ def check_mirror(world: World) -> None:
     except DiLoCoError as error:
         scheduler.fail(f"mirror restore: {error}")
         return
-    expect(directory.model.exists(), "mirror deletes: the final model is gone")
     restored = read_model(ROOT / "exported")
     expect(all(torch.equal(restored[name], final[name]) for name in final), "mirror restore: the model differs")
