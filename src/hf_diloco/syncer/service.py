@@ -88,7 +88,9 @@ class Syncer:
             check_resharding(config, run_directory, saved, history)
             check_capacity(saved.run_spec.layout, config, COORDINATOR, None)
         self.mirror = Mirror(config, run_directory)
-        self._awaits_extension = may_extend and self.has_ended
+        # A syncer that was stopped after its final checkpoint would otherwise only finish the old length again.
+        is_longer = saved is not None and (config.total_steps or 0) > (saved.run_spec.config.total_steps or 0)
+        self._awaits_extension = may_extend and (self.has_ended or (history.final and is_longer))
         self._final_status = run_directory.load_status() if self._awaits_extension else None
         self._incarnation = self._resumption.incarnation
         self._tape: Tape  # set by `run`
