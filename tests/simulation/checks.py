@@ -118,16 +118,23 @@ class _FinishedRun:
 
     def _check_merges(self) -> None:
         """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
+        steps = self._world.steps
+        revived = set(range(self._run.first_mark))
         for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
-                marks = _marks(decode(payload, update.wire_format, (NUM_MARKS,)) < -0.5)
+                values = decode(payload, update.wire_format, (NUM_MARKS,))
+                marks = _marks(values < -0.5)
+                if update.diverged_at is not None:  # it holds whole parameters, with steps that the run may have lost
+                    revived |= _marks(values != 0)
+                    own = [mark for mark in marks if steps[mark].pid == steps[max(marks)].pid]
+                    marks = set(sorted(own)[-update.steps :])
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
                 self._marks[merge.fragment_index].update(marks)
         for index, (counts, values) in enumerate(zip(self._marks, self._fragments, strict=True)):
             twice = sorted(mark for mark, times in counts.items() if times > 1)
             expect(not twice, f"merges: fragment {index} has merged the steps {twice} twice")
-            extra = [mark for mark in _marks(values.abs() > _MAX_RESIDUE) - set(counts) if mark >= self._run.first_mark]
+            extra = _marks(values.abs() > _MAX_RESIDUE) - set(counts) - revived
             expect(not extra, f"merges: fragment {index} has the steps {extra}, which were undone or never merged")
             if self._run.options["on_arrival"] == "carry":  # otherwise a late update replaces the one before it
                 missing = set(counts) - _marks(values > _MIN_MARK)

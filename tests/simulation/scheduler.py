@@ -25,6 +25,7 @@ class Process:
     name: str
     pid: int
     is_alive: bool = True
+    was_signalled: bool = False
     frozen_until: float = 0.0
     main_thread: Any = None
     handlers: dict[int, Any] = field(default_factory=dict)  # by signal

@@ -139,6 +139,7 @@ def send_signal(pid: int, number: int) -> None:
     if not process.is_alive:
         raise ProcessLookupError(pid)
     if callable(handler := process.handlers.get(number)):
+        process.was_signalled = True
         threads.Thread(handler, (number, None), process=process).start()
     elif number:
         process.kill()

@@ -139,7 +139,11 @@ class Run:
         return Service(f"{self.name}/{name}", main, self.world.scenario.step_seconds)
 
     def _run_syncer(self) -> bool:
-        return hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options) == 0
+        may_extend = "extend" in self.options
+        if may_extend:  # it waits for a learner, even if the run has finished again
+            next(iter(self.learners)).start()
+        exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options)
+        return exit_code == 0 and not (may_extend and current_process().was_signalled)  # it may not have begun
 
     def _run_shard(self, index: int) -> bool:
         listen = f"127.0.0.1:{self._port + index}"
