@@ -160,7 +160,8 @@ class Syncer:
             self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
             if has_ended:
                 self._shards.dismiss()
-            self._finish_mirror(has_ended=has_ended)
+            # A stop after the final checkpoint also exits with 0, so no later syncer would upload the model.
+            self._finish_mirror(has_ended=has_ended or (self._run is not None and self._run.rounds.phase == "finished"))
         finally:
             if self._run is not None:
                 self._run.close()
