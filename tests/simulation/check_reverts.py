@@ -15,7 +15,7 @@ import pytest
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
-SEEDS = "0:200"  # those that CI runs, and that pass without the edits
+SEEDS = "0:1000"  # the first 200 usually suffice, but any change of timing gives each seed another schedule
 
 
 class Edit(NamedTuple):
