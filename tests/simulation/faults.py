@@ -5,16 +5,18 @@ Each function returns as soon as its fault has begun, so the next one often stri
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable
 from functools import partial
 
-from hf_diloco.errors import LearnerEvictedError, LearnerRefusedError
-from hf_diloco.syncer.disk.rollback import all_checkpoints
+from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError
+from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.syncer.disk.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network
-from simulation.scenario import log_uniform
+from simulation.scenario import LONG_RUN_STEPS, log_uniform
 from simulation.scheduler import scheduler
 from simulation.services import Service, hf_diloco
 from simulation.world import Run, World
@@ -40,9 +42,18 @@ def _stop(world: World, services: list[Service]) -> None:
 
 
 def _restart(world: World, run: Run) -> None:
-    """Start what an operator has stopped. The first attempt of the syncer often dies."""
-    if world.rng.random() < 0.5:
+    """Start what an operator has stopped. The first attempt of the syncer often dies, or is preempted."""
+    mishap = world.rng.choice([None, "kill", "kill", "preemption", "preemption"])
+    if mishap == "kill":
         run.syncer.kill_at_write(world.rng.randint(1, 120))
+    elif mishap == "preemption":  # while stopped learners still wait for their machines
+        for server in run.servers:
+            server.start()
+        world.wait_until(lambda: all(server.is_running for server in run.servers), 100)
+        scheduler.sleep(3 * world.scenario.step_seconds * world.rng.random())
+        scheduler.note(f"  {run.syncer.name} is preempted")
+        run.faults.append("preempt")
+        run.syncer.terminate()
     run.start()
 
 
@@ -77,6 +88,13 @@ def fill_disk(world: World, run: Run) -> None:
     disk.full_until[server.name] = scheduler.now + min(_duration(world), 200)
     server.excuses.append(lambda error: "No space left" in str(error))
 
+    def follows_advice(error: Exception) -> bool:  # a shard has lost merges that it could not write
+        if is_advised := "restart the coordinator and then the shard" in str(error):
+            run.syncer.kill()
+        return is_advised
+
+    server.excuses.append(follows_advice)
+
 
 def preempt(world: World, run: Run) -> None:
     _choose(world, run.services).terminate()
@@ -84,6 +102,11 @@ def preempt(world: World, run: Run) -> None:
 
 def partition(world: World, run: Run) -> None:
     network.partition(_choose(world, run.services).name, _duration(world))
+
+
+def long_outage(world: World, run: Run) -> None:
+    """Cut a process off for so long that the learners' parameters diverge from the global ones."""
+    network.partition(_choose(world, run.services).name, world.rng.uniform(35, 50) * world.scenario.step_seconds)
 
 
 def freeze(world: World, run: Run) -> None:
@@ -96,7 +119,9 @@ def freeze(world: World, run: Run) -> None:
 
 
 def hang(world: World, run: Run) -> None:
-    run.learners[_choose(world, list(run.learners))].pause_seconds = 3 * _duration(world)
+    """Block a learner's training thread for a while or, if steps are long, until the launcher kills it."""
+    is_permanent = world.scenario.step_seconds > 3 and world.rng.random() < 0.5
+    run.learners[_choose(world, list(run.learners))].pause_seconds = math.inf if is_permanent else 3 * _duration(world)
 
 
 def write_nan(world: World, run: Run) -> None:
@@ -130,14 +155,46 @@ def change_settings(world: World, run: Run) -> None:
     _restart(world, run)
 
 
+def reshard(world: World, run: Run) -> None:
+    """Change the number of shards, which needs a graceful stop that has collected all fragments."""
+    run.syncer.stop(grace_seconds=30 * max(world.scenario.step_seconds, 1))
+    if run.syncer.process and any("The global model is in" in text for text in run.syncer.process.output):
+        _stop(world, run.servers)
+        run.options["syncer_shards"] = world.rng.randint(1, run.options["num_fragments"])
+        scheduler.note(f"  to {run.options['syncer_shards']} shards")
+    _restart(world, run)
+
+
 def roll_back(world: World, run: Run) -> None:
-    _stop(world, [*run.learners, *run.servers])
-    if run.path.exists() and (steps := sorted(all_checkpoints(run.directory))):
+    """Roll back to any checkpoint. Learners that the operator forgets to stop are refused, and restart."""
+    forgets_learners = world.rng.random() < 0.3
+    _stop(world, run.servers)
+    if forgets_learners and not world.has_released:
+        _expect(list(run.learners), LearnerRefusedError)
+    else:
+        _stop(world, list(run.learners))
+    if not run.has_had("reshard") and (steps := run.checkpoint_steps()):
         run.options["rollback_to"] = world.rng.choice(steps)
         if world.scenario.data != "own" and world.rng.random() < 0.3:
             run.options["skip_data"] = True
         scheduler.note(f"  to step {run.options['rollback_to']}{', skipping data' * ('skip_data' in run.options)}")
+        if run.options["syncer_shards"] > 1:
+            for server in run.servers:
+                server.excuses.append(partial(_gives_up_rollback, run))
     _restart(world, run)
+
+
+def _gives_up_rollback(run: Run, error: Exception) -> bool:
+    """Resume without the rollback if it is refused, because a shard no longer has that checkpoint."""
+    if is_refused := any(text in str(error) for text in ("was not rolled back", "choose another step")):
+        _omit_rollback(run)
+        scheduler.call_at(scheduler.now, run.syncer.kill)
+    return is_refused
+
+
+def _omit_rollback(run: Run) -> None:
+    for name in ("rollback_to", "skip_data"):
+        run.options.pop(name, None)
 
 
 def extend(world: World, run: Run) -> None:
@@ -145,6 +202,8 @@ def extend(world: World, run: Run) -> None:
     waits_for_end = run.job.num_epochs is not None or world.rng.random() < 0.5
     if waits_for_end and not world.wait_until(lambda: run.syncer.is_done, 200):
         return
+    if run.job.num_epochs is not None and not latest_run(run.directory).history(run.directory.tape).finished:
+        return  # it was stopped while it waited for a learner, and only --total-steps extends such a run at once
     _stop(world, [*run.learners, *run.servers])
     run.options["extend"] = True
     if run.job.num_epochs is None:
@@ -158,8 +217,7 @@ def _erase_disks(run: Run) -> None:
     for server in run.servers:
         server.stop()
     shutil.rmtree(run.disks, ignore_errors=True)
-    for name in ("rollback_to", "skip_data"):  # their checkpoint is gone
-        run.options.pop(name, None)
+    _omit_rollback(run)  # its checkpoint is gone
 
 
 def lose_run(world: World, run: Run) -> None:
@@ -177,14 +235,32 @@ def lose_run(world: World, run: Run) -> None:
 def copy_directory(world: World, run: Run) -> None:
     """Continue a copy of the run's directories beside the run. The copy is not given the mirror."""
     _stop(world, run.servers)
-    if len(world.runs) == 1 and run.path.exists() and all_checkpoints(run.directory):
-        options = {name: value for name, value in run.options.items() if name != "mirror"}
-        copy = Run(world, "copy", options, world.scenario.num_learners)
-        copy.job.num_steps, copy.job.num_epochs = run.job.num_steps, run.job.num_epochs
-        copy.first_mark, copy.faults = run.first_mark, list(run.faults)
+    if len(world.runs) == 1 and run.checkpoint_steps():
+        copy = run.offshoot("copy", without=("mirror",))
         shutil.copytree(run.disks, copy.disks)
         copy.start()
     run.start()
+
+
+def branch(world: World, run: Run) -> None:
+    """Train a few steps from a checkpoint of the run, while the run continues."""
+    if len(world.runs) > 1 or not (steps := run.checkpoint_steps()):
+        return
+    step, parent_tape = world.rng.choice(steps), list(read_events(run.directory.tape))
+    try:
+        hf_diloco("branch", run.path, ROOT / "branch" / "syncer", at=step)
+    except DiLoCoError as error:
+        scheduler.note(f"  it is refused: {error}")
+        is_on_other_hosts = run.options["syncer_shards"] > 1 or run.has_had("reshard")
+        if is_on_other_hosts or step not in run.checkpoint_steps() or "Repeat the command" in str(error):
+            return
+        raise
+    scheduler.note(f"  at step {step}")
+    child = run.offshoot("branch", without=("mirror", "rollback_to", "skip_data"))
+    child.parent_tape = parent_tape
+    if child.job.num_epochs is None:
+        child.options["total_steps"] = child.job.num_steps = step + 12
+    _restart(world, child)
 
 
 # The mirror
@@ -195,6 +271,8 @@ def restore(world: World, run: Run) -> None:
     if world.wait_until(partial(mirror_checks.reports_success, world), 20):
         scheduler.note("  the disks are lost")
         _erase_disks(run)
+        if world.has_released:  # they would exit, although the restored run may need them
+            _stop(world, list(run.learners))
         _restart(world, run)
 
 
@@ -225,11 +303,12 @@ def add_user_files(world: World, run: Run) -> None:
 
 _OF_PROCESSES = [kill, kill_everything, kill_at_write, cut_power, fill_disk, preempt, partition, freeze]
 _OF_LEARNERS = [hang, write_nan, join, leave, evict]
-_COMMANDS = [change_settings, roll_back, roll_back, roll_back, extend]
+_COMMANDS = [change_settings, reshard, branch, branch, roll_back, roll_back, roll_back, extend]
 _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
 
 
 def draw_faults(world: World) -> list[Fault]:
     kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
     kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
-    return world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))
+    faults = world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))
+    return [long_outage, *faults] if world.scenario.num_steps == LONG_RUN_STEPS else faults

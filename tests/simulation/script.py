@@ -10,7 +10,7 @@ import json
 import math
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,22 +25,24 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerState
 
 from hf_diloco import DiLoCoPlugin
+from hf_diloco.core.pace import Clock
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
 from hf_diloco.integrations.shared.position import resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
-from hf_diloco.integrations.trainer.checkpoints import saved_position, set_aside_rolled_back
+from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from simulation.scenario import BATCH_SIZE, NUM_MARKS, Scenario
 from simulation.scheduler import current_process, scheduler
 
 _SAVE_TOTAL_LIMIT = 2
+_WATCHDOG_SECONDS = 600.0  # until the launcher kills a learner that hangs
 _accelerator = cache(partial(Accelerator, cpu=True))
 
 
 class BadExampleError(ValueError):
-    """The scenario's bad example was collated."""
+    """The scenario's bad example was collated, or its damaged file was read."""
 
 
 class Step(NamedTuple):
@@ -53,11 +55,12 @@ class Step(NamedTuple):
 
 @dataclass
 class Job:
-    """The arguments that all learners of a run are started with."""
+    """The arguments that all learners of a run are started with, and the global step of each of their processes."""
 
     address: str
     num_steps: int
     num_epochs: int | None
+    clocks: list[Clock] = field(default_factory=list)
 
 
 class Marks(torch.nn.Module):
@@ -103,12 +106,14 @@ class Script:
             total_steps=self.job.num_steps,
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
+            resumed_from=saved.get("run_key", ""),
             is_training=lambda _: True,
             source=None if self.scenario.data == "own" else partial(self._source, saved),
         )
+        self.job.clocks.append(member.learner.clock)
         member.join()
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
-        set_aside_rolled_back(SimpleNamespace(state=state, args=args), member)
+        protect_checkpoints(SimpleNamespace(state=state, args=args), member)
         try:
             with saving_on_failure(member, partial(self._save, member, model, state)):
                 self._train(member, model, state)
@@ -132,12 +137,15 @@ class Script:
                 self._step(model, batch.inputs, batch.epoch)
                 state.global_step += 1
                 member.step(loss=1.0)
-                member.evaluate(self._evaluate)
+                member.evaluate(partial(self._evaluate, member))
                 if state.global_step % self.scenario.save_steps == 0:
                     self._save(member, model, state)
 
     def _step(self, model: Marks, examples: list[int], epoch: int) -> None:
         pause_seconds, self.pause_seconds = self.pause_seconds, 0.0
+        if pause_seconds == math.inf:
+            scheduler.sleep(_WATCHDOG_SECONDS)
+            current_process().kill()
         scheduler.sleep(pause_seconds + self.step_seconds * scheduler.rng.uniform(0.9, 1.1))
         assert len(self.steps) < NUM_MARKS, "the run does not end, although its learners keep training"
         with torch.enable_grad():  # all simulated threads share this flag
@@ -145,8 +153,10 @@ class Script:
         self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
         self.steps.append(Step(current_process().pid, examples, epoch))
 
-    def _evaluate(self) -> tuple[float, float]:
-        scheduler.sleep(self.step_seconds * scheduler.rng.choice([0.5, 2, 15]))
+    def _evaluate(self, member: membership.Membership) -> tuple[float, float]:
+        for _ in range(scheduler.rng.choice([1, 4, 30])):
+            scheduler.sleep(self.step_seconds / 2)
+            member.heartbeat.beat()
         return 1.0, 1.0
 
     def _load(self) -> tuple[Marks, TrainerState]:
@@ -185,17 +195,26 @@ def _describe_data(scenario: Scenario) -> Source:
 
 
 def _dataset(scenario: Scenario) -> Any:
+    sizes = scenario.file_sizes
+    files = [f"{sum(sizes[:index])}-{sum(sizes[: index + 1])}" for index in range(len(sizes))]
     if scenario.data == "files":
-        sizes = scenario.file_sizes
-        files = [f"{sum(sizes[:index])}-{sum(sizes[: index + 1])}" for index in range(len(sizes))]
-        return datasets.IterableDataset(ExamplesIterable(_read_files, {"files": files}))
+        return _stream_of(files, scenario.unreadable_example)
+    if scenario.data == "mixture":
+        return datasets.interleave_datasets([_stream_of(files[1:]), _stream_of(files[:1])], [0.7, 0.3], seed=0)
     rows = [{"id": example} for example in range(scenario.num_examples)]
     return rows if scenario.data == "table" else _Stream(rows)
 
 
-def _read_files(files: list[str]) -> Iterator[tuple[int, dict[str, int]]]:
+def _stream_of(files: list[str], unreadable: int | None = None) -> datasets.IterableDataset:
+    info = datasets.DatasetInfo(features=datasets.Features(id=datasets.Value("int64")))
+    return datasets.IterableDataset(ExamplesIterable(_read_files, {"files": files, "unreadable": unreadable}), info)
+
+
+def _read_files(files: list[str], unreadable: int | None) -> Iterator[tuple[int, dict[str, int]]]:
     for name in files:
         for example in range(*map(int, name.split("-"))):
+            if example == unreadable:
+                raise BadExampleError(f"the file {name} is damaged")
             yield example, {"id": example}
 
 

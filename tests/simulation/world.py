@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -12,6 +13,8 @@ from torch import Tensor
 from hf_diloco.core import messages as ms
 from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.syncer.disk.events import Event
+from hf_diloco.syncer.disk.rollback import all_checkpoints
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.status_file import Status
 from simulation.disk import ROOT, disk
@@ -35,6 +38,7 @@ class World:
         self.expired_at = -1.0  # when the mirror last lost an object
         self.user_files: dict[str, bytes] = {}  # in the mirror
         self.only_copies: list[bytes] = []  # the learners' last checkpoints of a run that was lost
+        self.has_released = False  # a syncer has told a learner that the run is over
         self.runs: list[Run] = []
         disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
         network.reset(scenario.links, self._observe)
@@ -42,6 +46,7 @@ class World:
         self.main = Run(self, "main", scenario.settings | mirror, scenario.num_learners)
 
     def _observe(self, message: ms.Message, payload: Tensor | None) -> None:
+        self.has_released |= isinstance(message, ms.Released)
         if isinstance(message, ms.Update):
             self.updates[message.update_id, message.fragment_index] = message, payload.clone()
 
@@ -65,6 +70,7 @@ class Run:
         self.path = self.disks / "syncer"
         self.first_mark = 0  # earlier steps belong to a run that was lost
         self.faults: list[str] = []
+        self.parent_tape: list[Event] = []  # of the run that this one was branched from
         self._port = 1000 * len(world.runs)
         self.job = Job(f"127.0.0.1:{self._port}", world.scenario.num_steps, world.scenario.num_epochs)
         self.syncer = self._service("syncer", self._run_syncer)
@@ -92,6 +98,20 @@ class Run:
     def status(self) -> Status:
         return self.directory.load_status() if self.path.exists() else Status()
 
+    def checkpoint_steps(self) -> list[int]:
+        return sorted(all_checkpoints(self.directory)) if self.path.exists() else []
+
+    def has_had(self, *faults: str) -> bool:
+        return any(fault in self.faults for fault in faults)
+
+    def offshoot(self, name: str, *, without: tuple[str, ...]) -> Run:
+        """Return a second run with the same history and options. It has one learner and is not started yet."""
+        options = {key: value for key, value in self.options.items() if key not in without}
+        run = Run(self.world, name, options | {"min_quorum": 1}, 1)
+        vars(run.job).update(vars(self.job), address=run.job.address, clocks=list(self.job.clocks))
+        run.first_mark, run.faults = self.first_mark, list(self.faults)
+        return run
+
     def start(self) -> None:
         for service in self.services:
             if service not in self.learners or not self.learners[service].leaves:
@@ -104,14 +124,26 @@ class Run:
         script = Script(world.scenario, self.job, learner_id, output_dir, step_seconds, world.steps)
         service = self._service(f"learner-{learner_id}", partial(self._run_learner, script))
         service.excuses.append(lambda error: isinstance(error, SyncerUnreachableError | BadExampleError))
+        service.excuses.append(self._adopts_epochs)
         self.learners[service] = script
         return service
+
+    def _adopts_epochs(self, error: Exception) -> bool:
+        """Follow the advice of a run that has continued from a checkpoint from before its extension."""
+        found = re.search(r"epochs, but the run trains (\d+)", str(error))
+        if is_expected := bool(found) and self.has_had("roll_back", "restore", "branch"):
+            self.job.num_epochs = int(found[1])
+        return is_expected
 
     def _service(self, name: str, main: Callable[[], bool]) -> Service:
         return Service(f"{self.name}/{name}", main, self.world.scenario.step_seconds)
 
     def _run_syncer(self) -> bool:
-        return hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options) == 0
+        may_extend = "extend" in self.options
+        if may_extend:  # it waits for a learner, even if the run has finished again
+            next(iter(self.learners)).start()
+        exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options)
+        return exit_code == 0 and not (may_extend and current_process().was_signalled)  # it may not have begun
 
     def _run_shard(self, index: int) -> bool:
         listen = f"127.0.0.1:{self._port + index}"

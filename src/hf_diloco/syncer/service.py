@@ -88,7 +88,9 @@ class Syncer:
             check_resharding(config, run_directory, saved, history)
             check_capacity(saved.run_spec.layout, config, COORDINATOR, None)
         self.mirror = Mirror(config, run_directory)
-        self._awaits_extension = may_extend and self.has_ended
+        # A syncer that was stopped after its final checkpoint would otherwise only finish the old length again.
+        is_longer = saved is not None and (config.total_steps or 0) > (saved.run_spec.config.total_steps or 0)
+        self._awaits_extension = may_extend and (self.has_ended or (history.final and is_longer))
         self._final_status = run_directory.load_status() if self._awaits_extension else None
         self._incarnation = self._resumption.incarnation
         self._tape: Tape  # set by `run`
@@ -158,7 +160,8 @@ class Syncer:
             self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
             if has_ended:
                 self._shards.dismiss()
-            self._finish_mirror(has_ended=has_ended)
+            # A stop after the final checkpoint also exits with 0, so no later syncer would upload the model.
+            self._finish_mirror(has_ended=has_ended or (self._run is not None and self._run.rounds.phase == "finished"))
         finally:
             if self._run is not None:
                 self._run.close()
