@@ -45,7 +45,7 @@ test-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; nee
 	$(RUN) pytest tests/cli/check_old_tapes.py
 
 test-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
-	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverts.py
+	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py
 
 test-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'

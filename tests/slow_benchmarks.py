@@ -121,3 +121,11 @@ def test_race_benchmark_runs(tmp_path):
         loss, seconds, megabytes = figures(output, f"system='{system}'.*: loss # after # s, # MB")
         assert loss < UNTRAINED_LOSS
         assert min(seconds, megabytes) > 0
+
+
+def test_long_join_downloads_each_fragment_once(tmp_path):
+    output = run_benchmark("public_runs.py --shapes", tmp_path)
+    num_intervals, rate, num_downloads = figures(output, "long join: # intervals at # of the link's rate, # whole")
+    assert num_intervals == pytest.approx(4, abs=0.2)
+    assert rate >= 0.8
+    assert num_downloads == 1

@@ -158,6 +158,8 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     for name, disk in zip((f"disk of {syncer}", "  coordinator"), disks, strict=False):
         finished, resumed = (_size(disk(site.step_seconds, early, finishes=value)) for value in (True, False))
         yield name, f"{finished}, or up to {resumed} if stopped and resumed"
+    others = f", and {_size(needs.required_disk(1))} on each other shard" if is_sharded else ""
+    yield "  free space to start", _size(needs.required_disk(0)) + others
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
     yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"

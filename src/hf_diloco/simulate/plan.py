@@ -25,10 +25,14 @@ from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.syncer.admission import layout_of
-from hf_diloco.syncer.disk.rollback import NUM_HOURLY
 from hf_diloco.syncer.disk.saver import max_journal_bytes
 from hf_diloco.syncer.disk.tape_parts import PART_BYTES
-from hf_diloco.syncer.shards.capacity import checkpoint_bytes_per_parameter, state_bytes_per_parameter
+from hf_diloco.syncer.shards.capacity import (
+    checkpoint_bytes_per_parameter,
+    num_kept_checkpoints,
+    required_disk_bytes,
+    state_bytes_per_parameter,
+)
 
 _FORMATS = ("bf16", "int8", "int4")  # in order of preference
 _BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic
@@ -81,7 +85,6 @@ class Site:
     syncer_memory_bytes: float = math.inf  # per host
     syncer_cpu: SyncerCpu | None = None  # None: never the limit
     round_trip_seconds: float = 0.0
-    slowest_step_seconds: float = 0.0  # if some learners are slower than ``step_seconds``
 
     @property
     def connection_mbit(self) -> float:
@@ -314,8 +317,7 @@ class Needs:
 
     def shard_disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
         """Estimate the peak disk use of the largest shard's checkpoints and journals. See `disk` for arguments."""
-        num_kept = self.config.keep_checkpoints * (2 if self.config.save_every else 1)
-        num_kept += NUM_HOURLY if self.config.rollback_window_seconds else 0
+        num_kept = num_kept_checkpoints(self.config)
         num_journals = min(self.config.keep_checkpoints, _NUM_JOURNALS)
         num_steps = num_journals * self._steps_per_checkpoint(step_seconds)
         early = early_merges[: int(num_steps)]
@@ -344,6 +346,10 @@ class Needs:
             last = self.checkpoint + fallback + self.join  # with the previous export
         at_end = self.shard_disk(step_seconds, early_merges) - own + last
         return max(at_end, self.shard_disk(step_seconds, early_merges, finishes=True))
+
+    def required_disk(self, shard_index: int) -> int:
+        """Return the free disk space without which a syncer shard refuses to start a run."""
+        return required_disk_bytes(self.layout, self._resolved, shard_index)
 
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
         """Return the mean write rates of the largest shard's journal and checkpoints.

@@ -75,7 +75,7 @@ class RecentDifferences:
             return self.newest()
         sizes = [one.num_bytes for one in needed]
         payload = new_buffer(sum(sizes), torch.uint8)
-        for one, part in zip(needed, payload.split(sizes), strict=True):
+        for one, part in zip(needed, torch.split(payload, sizes), strict=True):
             if (difference := one.load()) is None:
                 return None
             part.copy_(difference)
