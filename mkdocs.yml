@@ -17,10 +17,11 @@ markdown_extensions:
 plugins:
   - search
 nav:
-  - Get started: [Overview: README.md, quickstart.md, pretraining.md, launch.md, support.md]
-  - Adapt a script: [trainer.md, accelerate.md, frameworks.md, data.md, loaders.md, bad-data.md, differences.md]
-  - Deploy: [gpu.md, plan.md, shards.md, transports.md, security.md]
-  - Operate: [monitoring.md, recovery.md, operations.md, mirror.md, tuning.md, performance.md, troubleshooting.md]
-  - Evaluate: [quality.md, benchmarks.md, simulate.md, chaos.md]
-  - Look up: [architecture.md, algorithm.md, settings.md, cli.md, api.md, metrics.md, tape.md]
+  - Overview: README.md
+  - Tutorials: [quickstart.md, pretraining.md]
+  - Guides to scripts and data: [from-ddp.md, trainer.md, accelerate.md, frameworks.md, data.md, loaders.md, bad-data.md]
+  - Guides to deployment: [launch.md, gpu.md, plan.md, shards.md, transports.md, security.md]
+  - Guides to running a job: [monitoring.md, recovery.md, operations.md, mirror.md, tuning.md, performance.md, troubleshooting.md, simulate.md, chaos.md]
+  - Concepts: [architecture.md, algorithm.md, differences.md]
+  - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md, support.md, quality.md, benchmarks.md]
   - Upgrade or contribute: [CHANGELOG.md, CONTRIBUTING.md]

@@ -38,6 +38,7 @@ def test_plain_output_shows_run_and_learner_status():
         "  global model: set --eval-every to evaluate it",
         "  learner 0: training, step 1,200, loss 2.5000, 1,234 tokens/s, 1,500 tokens merged, 500 pending",
         "  learner 2: disconnected, 0 tokens merged, its process ended, lost tokens 4,096",
+        "  tokens: 1,500 merged, 4,096 lost",
     ]
 
 
