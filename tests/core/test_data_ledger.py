@@ -46,3 +46,17 @@ def test_data_of_a_hung_learner_is_leased_to_another():
     assert ledger.lease(0, request, members, 0.0).spans == ((0, 8),)
     ledger.revoke(0)
     assert ledger.lease(1, request, members, 0.0).spans == ((0, 8),)
+
+
+def test_skipping_data_of_a_learner_that_joined_after_the_rollback_target():
+    spec = DataSpec("data", "random", 100, 4)
+    kept, later = (DataLedger(SyncerConfig(num_fragments=1)) for _ in range(2))
+    later.join(1, "a", spec)
+    later.record(1, DataRequest(number=1, first_record=0, steps=(StepData(1, ((0, 4),)),), held=(), num_wanted=0))
+    later.merged(1, "a", 0, at_step=1, num_steps=1)
+    kept.skip_until(later.state)
+    kept.join(0, "b", spec)
+    kept.record(0, DataRequest(number=1, first_record=0, steps=(StepData(1, ((4, 8),)),), held=(), num_wanted=0))
+    kept.merged(0, "b", 0, at_step=1, num_steps=1)
+    assert list(kept.state.datasets["data"].trained) == [(0, 8)]
+    assert kept.coverage()[0].num_skipped == 4

@@ -82,7 +82,7 @@ class DataLedger:
         """Record which of its assigned examples a learner has read. Duplicate records are ignored."""
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
-        # After connecting, a learner sends all records that it has. A restored syncer may lack older ones for good.
+        # After connecting, a learner sends all records that it has. A restored syncer may have lost older ones.
         if report.first_record > reader.num_records and report.held is None and learner_id not in self._returned:
             return  # earlier records are missing; the learner's next request repeats them
         if learner_id in self._expired:
@@ -284,7 +284,9 @@ class DataLedger:
         return active_at + max(seconds, config.finish_wait_seconds, IDLE_STEPS * member.step_seconds)
 
     def _active(self, dataset: str) -> dict[int, Reader]:
-        learner_ids = (who for who in self._datasets[dataset].learner_ids if who not in self._expired)
+        # After a rollback that skips data, the dataset also lists the learners that joined during the undone steps.
+        known = (who for who in self._datasets[dataset].learner_ids if who in self._readers)
+        learner_ids = (who for who in known if who not in self._expired)
         return {who: self._readers[who] for who in learner_ids if self._readers[who].dataset == dataset}
 
     def _taken_of(self, dataset: str) -> SpanSet:
