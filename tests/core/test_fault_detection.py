@@ -194,7 +194,7 @@ def test_harder_data_is_examined_once(excess, measures):
 
 
 @pytest.mark.parametrize("num_healthy_steps", [40, 300])
-def test_hard_data_does_not_hide_a_later_fault_for_good(num_healthy_steps):
+def test_hard_data_does_not_hide_a_later_fault(num_healthy_steps):
     rounds = settled().run(8, loss=with_excess(lambda step: 2, learner_id=0))
     rounds.run(num_healthy_steps, loss=with_excess(lambda step: 0))
     rounds.run(400 - num_healthy_steps, loss=with_excess(lambda step: 0.03 * (step - min(rounds.merged_at[1])) ** 2))

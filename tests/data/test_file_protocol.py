@@ -266,7 +266,7 @@ def large_files(source, count=12, length=5000):
     return {f"{source}-{number}": length for number in range(count)}
 
 
-def test_plentiful_files_are_preprocessed_once_and_nobody_waits():
+def test_plentiful_files_are_preprocessed_once_and_no_reader_waits():
     world = make_world({f"file-{number}": 30 + number % 40 for number in range(64)}, total_steps=200)
     world.run()
     assert world.num_preprocessed == rows_read(world).total() == len(rows_read(world))

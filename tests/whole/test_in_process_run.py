@@ -298,17 +298,15 @@ def test_learner_without_total_steps_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("num_shards", [None, 4])
-def test_warns_once_if_dataset_is_not_sharded(tmp_path: Path, num_shards: int | None) -> None:
+def test_overlap_is_not_guessed_from_the_number_of_partitions(tmp_path: Path, num_shards: int | None) -> None:
     world = World(tmp_path, expected_learners=3, num_fragments=2, sync_every=4)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", DiLoCoWarning)
         for learner_id in (0, 1, 2):
             world.start(train, world, learner_id, num_shards=num_shards)
         world.join()
-    lines = world.tape("warning")
-    assert len(lines) == (num_shards is None)
-    assert [str(warning.message) for warning in caught] == [line["text"] for line in lines for _ in (0, 1)]
-    assert all("shard_dataset" in line["text"] for line in lines)
+    assert world.tape("warning") == []
+    assert [str(warning.message) for warning in caught] == []
 
 
 def test_mismatched_shard_count_is_rejected(tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
 """Chooses the windows of files that the syncer leases to the readers of one learner.
 
 A file can only be read forwards, so a reader is given the next window of the files that it already *follows*. When it
-needs another file, it gets one that nobody follows. Only if the epoch has none left does it share a file, which costs
+needs another file, it gets one without followers. Only if the epoch has none left does it share a file, which costs
 each of its readers the preprocessing of the whole file. The next epoch starts when this one has no free position.
 """
 

@@ -55,7 +55,7 @@ class Uploader:
         self.owner = register_owner(store, directory, time.time())
         if self.owner.copied_at is not None and store.local_path is not None and not store.local_path.exists():
             raise DiLoCoError(  # creating it again would put the copies on the disk below the mount point
-                f"The mirror {store.url} has disappeared. Mount it again, or create the directory to start it anew."
+                f"The mirror {store.url} has disappeared. Mount it again, or create the directory to start it again."
             )
         kept = self._kept()
         newest = next(iter(kept.values()), None)

@@ -15,7 +15,7 @@ NUM_FIRST_LEASES = 2  # one file to open, and one that waits
 
 
 class WholeFiles:
-    """A :class:`~hf_diloco.data.readers.files.windows.LeaseQueue` that opens the file of each lease anew."""
+    """A :class:`~hf_diloco.data.readers.files.windows.LeaseQueue` that opens the file of each lease again."""
 
     def __init__(self, open_file: Callable[[Lease], OpenFile]) -> None:
         self._open_file = open_file
