@@ -1,10 +1,9 @@
 // A path with a rate and a delay between two network namespaces, for kernels without netem. Needs root.
 //
-//   long_path DEVICE NETNS UP_BITS_PER_SECOND DOWN_BITS_PER_SECOND ONE_WAY_MICROSECONDS LOSS_FRACTION
+//   long_path NETNS BITS_PER_SECOND ONE_WAY_MICROSECONDS LOSS_FRACTION
 //
-// Connects the tun device DEVICE in this namespace with "far" in NETNS, until standard input ends. Each direction
+// Connects the tun device "near" in this namespace with "far" in NETNS, until standard input ends. Each direction
 // queues at most 100 ms of traffic, or 256 kB if that is more, and drops the rest. It also drops packets at random.
-// "Up" is the direction from NETNS to this namespace.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <linux/if.h>
@@ -27,8 +26,8 @@
 #define MIN_QUEUE_BYTES 256000
 
 struct packet { uint64_t due; int size; char data[MAX_PACKET_BYTES]; };
-struct direction { int source, sink; uint64_t bits_per_second; };
-static uint64_t delay_ns;
+struct direction { int source, sink; };
+static uint64_t bits_per_second, delay_ns;
 static double loss_fraction;
 
 static uint64_t now(void) {
@@ -41,7 +40,7 @@ static void *forward(void *argument) {
   struct direction *direction = argument;
   struct pollfd readable = {direction->source, POLLIN, 0};
   struct packet *ring = calloc(NUM_SLOTS, sizeof(struct packet));
-  uint64_t head = 0, tail = 0, free_at = 0, bits_per_second = direction->bits_per_second;
+  uint64_t head = 0, tail = 0, free_at = 0;
   for (;;) {
     uint64_t time = now();
     for (; head != tail && ring[head % NUM_SLOTS].due <= time; head++) {
@@ -74,16 +73,17 @@ static int open_tun(const char *name) {
 }
 
 int main(int argc, char **argv) {
-  if (argc != 7) return 2;
-  delay_ns = 1000 * strtoull(argv[5], NULL, 10);
-  loss_fraction = strtod(argv[6], NULL);
-  int near = open_tun(argv[1]);
+  if (argc != 5) return 2;
+  bits_per_second = strtoull(argv[2], NULL, 10);
+  delay_ns = 1000 * strtoull(argv[3], NULL, 10);
+  loss_fraction = strtod(argv[4], NULL);
+  int near = open_tun("near");
   char path[200];
-  snprintf(path, sizeof path, "/var/run/netns/%s", argv[2]);
+  snprintf(path, sizeof path, "/var/run/netns/%s", argv[1]);
   int namespace = open(path, O_RDONLY);
   if (namespace < 0 || setns(namespace, CLONE_NEWNET)) { perror(path); return 1; }
   int far = open_tun("far");
-  struct direction directions[2] = {{far, near, strtoull(argv[3], NULL, 10)}, {near, far, strtoull(argv[4], NULL, 10)}};
+  struct direction directions[2] = {{far, near}, {near, far}};
   for (int index = 0; index < 2; index++) {
     pthread_t thread;
     pthread_create(&thread, NULL, forward, &directions[index]);
