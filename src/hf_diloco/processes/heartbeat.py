@@ -28,6 +28,7 @@ class Heartbeat:
     def __init__(self) -> None:
         self._has_beaten = False
         self._stopped = threading.Event()
+        self._on_progress: Callable[[], object] = lambda: None
         self._watched_pid: int | None = None
 
     def start(self, timeout_seconds: float, on_progress: Callable[[], object]) -> None:
@@ -44,8 +45,8 @@ class Heartbeat:
             lifecycle.report(lifecycle.EventKind.WATCHED, str(timeout_seconds))
             self._watched_pid = os.getpid()
         seconds = min(timeout_seconds / _BEATS_PER_TIMEOUT, _INTERVAL_SECONDS) or _INTERVAL_SECONDS
-        arguments = (seconds, probe, on_progress)
-        threading.Thread(target=self._run, args=arguments, name="hf-diloco heartbeat", daemon=True).start()
+        self._on_progress = on_progress
+        threading.Thread(target=self._run, args=(seconds, probe), name="hf-diloco heartbeat", daemon=True).start()
 
     def beat(self) -> None:
         """Record progress, such as a completed batch or another turn of a wait for the syncer."""
@@ -53,17 +54,20 @@ class Heartbeat:
 
     def stop(self) -> None:
         """Stop watching. Idempotent."""
+        # The callback refers to the learner. If the daemon thread dropped the last reference while the interpreter
+        # shuts down, it would be ended inside the destructor of a tensor, which aborts the process.
+        self._on_progress = lambda: None
         self._stopped.set()
         if self._watched_pid == os.getpid():
             self._watched_pid = None
             lifecycle.report(lifecycle.EventKind.WATCHED, "0")
 
-    def _run(self, seconds: float, probe: _MainThreadProbe | None, on_progress: Callable[[], object]) -> None:
+    def _run(self, seconds: float, probe: _MainThreadProbe | None) -> None:
         while not self._stopped.wait(seconds):
             if self._has_beaten or (probe is not None and probe.has_worked()):
                 self._has_beaten = False
                 lifecycle.beat()
-                on_progress()
+                self._on_progress()
 
 
 class _MainThreadProbe:
