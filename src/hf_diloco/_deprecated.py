@@ -209,6 +209,7 @@ MOVED_NAMES = {
     "syncer.supply.Supply": "syncer.initialization.InitialModel",
     "syncer.terms.Terms": "syncer.admission.RunSpec",
     "syncer.terms.fragments_misfit": "syncer.admission.num_fragments_error",
+    "syncer.terms.undivided_data": "syncer.admission.unsharded_data_warning",
     "syncer.updates.Inspector": "core.fault_detection.FaultDetector",
 }
 
