@@ -33,17 +33,20 @@ class Log:
 
 
 def log_of(run: Run, learner_id: int) -> Log:
-    def complete_log() -> tuple[list[Any], list[Any]] | None:
+    def complete_log() -> tuple[list[Any], ...] | None:
         """Return the two lines of each merge, or None while a running learner has logged only the first."""
         text = (run.path / f"learner-{learner_id}.debug").read_text()
         steps = re.findall(r"step (\d+)\] rank 0 applied fragment (\d+) of outer step (\d+)", text)
-        held = re.findall(r"holds version \((\d+), (\d+)\) of fragment (\d+)", text)
-        return (steps, held) if len(steps) == len(held) else None
+        held = re.findall(r"holds version \((\d+), (\d+)\) of fragment (\d+)( as its anchor only)?", text)
+        # A learner that has diverged during an outage takes some versions without changing its model.
+        written = [(index, step) for _, step, index, anchor_only in held if not anchor_only]
+        return (steps, held, written) if len(steps) == len(written) else None
 
-    steps, held = wait_until(complete_log, "a version for each applied fragment")
-    assert [(index, outer_step) for _, index, outer_step in steps] == [(index, step) for _, step, index in held]
-    assert len({index for _, _, index in held}) == SETTINGS["num_fragments"]
-    return Log([int(step) for step, _, _ in steps], [(int(index), (int(inc), int(step))) for inc, step, index in held])
+    steps, held, written = wait_until(complete_log, "a version for each applied fragment")
+    assert [(index, outer_step) for _, index, outer_step in steps] == written
+    assert len({index for index, _ in written}) == SETTINGS["num_fragments"]
+    versions = [(int(index), (int(incarnation), int(step))) for incarnation, step, index, _ in held]
+    return Log([int(step) for step, _, _ in steps], versions)
 
 
 def kill_and_restart(run: Run) -> None:

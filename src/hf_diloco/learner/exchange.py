@@ -198,10 +198,11 @@ class Exchange:
         settled = [action for action in actions if isinstance(action, AppliedVersion)]
         for one in settled:
             logger.debug(
-                "[learner %d] holds version (%d, %d) of fragment %d",
+                "[learner %d] holds version (%d, %d) of fragment %d%s",
                 self._learner_id,
                 *one.version,
                 one.fragment_index,
+                " as its anchor only" if one.keeps_local else "",
             )
         overwritten = [one.overwritten_steps for one in settled if one.overwritten_steps]
         if overwritten and self._carries:  # expected with `overwrite`
