@@ -12,7 +12,14 @@
 #define EACH(index, count) for (int index = 0; index < (count); index++)
 
 typedef float Row[TOKENS];
-typedef float Lanes __attribute__((vector_size(32), aligned(4), may_alias));
+#ifdef __AVX512F__
+#define NUM_LANES 16
+#define TILE_ROWS 8
+#else
+#define NUM_LANES 8
+#define TILE_ROWS 4
+#endif
+typedef float Lanes __attribute__((vector_size(NUM_LANES * sizeof(float)), aligned(4), may_alias));
 
 // The fields are in the order of `model.parameters()`.
 typedef struct {
@@ -47,18 +54,18 @@ __attribute__((constructor)) static void compute_rotary_angles(void) {
     }
 }
 
-// out += left @ right, in tiles of 4 x 16. `left` has the given strides, and the others are contiguous.
+// out += left @ right, in tiles that fit the registers. `left` has the given strides, and the others are contiguous.
 static inline void multiply(float *out, const float *left, int row_stride, int inner_stride, const float *right,
                             int num_rows, int num_inner, int num_columns) {
-    for (int row = 0; row < num_rows; row += 4) {
-        for (int column = 0; column < num_columns; column += 16) {
-            Lanes sums[4][2] = {0};
+    for (int row = 0; row < num_rows; row += TILE_ROWS) {
+        for (int column = 0; column < num_columns; column += 2 * NUM_LANES) {
+            Lanes sums[TILE_ROWS][2] = {0};
 #pragma GCC unroll 4
             EACH(inner, num_inner) {
                 const Lanes *line = (const Lanes *)(right + inner * num_columns + column);
-                EACH(i, 4) EACH(j, 2) sums[i][j] += left[(row + i) * row_stride + inner * inner_stride] * line[j];
+                EACH(i, TILE_ROWS) EACH(j, 2) sums[i][j] += left[(row + i) * row_stride + inner * inner_stride] * line[j];
             }
-            EACH(i, 4) EACH(j, 2) ((Lanes *)(out + (row + i) * num_columns + column))[j] += sums[i][j];
+            EACH(i, TILE_ROWS) EACH(j, 2) ((Lanes *)(out + (row + i) * num_columns + column))[j] += sums[i][j];
         }
     }
 }
