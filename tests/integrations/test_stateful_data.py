@@ -11,9 +11,10 @@ import torch
 from accelerate import PartialState
 from accelerate.data_loader import DataLoaderDispatcher
 from datasets.distributed import split_dataset_by_node
-from test_custom_loaders import describe, read_stream
-from test_distributed_data import learner, stream, table
+from test_custom_loaders import describe, read_stream, with_loader
+from test_distributed_data import batches, learner, stream, table
 from torch.utils.data import DataLoader, Dataset, IterableDataset
+from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoPlugin, shard_dataset
 from hf_diloco.data.sources.samplers import NotDistributableError
@@ -109,6 +110,50 @@ def test_stream_with_state_has_the_epochs_of_plain_training_in_any_order(kind, m
     spans = [(start, start + 2) for start in starts]
     read = read_stream(describe(make_loader(kind())), *spans, epoch_ends=tuple(range(SIZE, 5 * SIZE, SIZE)))
     assert read == [expected[position] for span in spans for position in range(*span)]
+
+
+class Sized(ShufflesInPlace):
+    def __len__(self):
+        return SIZE
+
+
+def test_trainer_starts_no_pass_of_its_own_over_an_unprepared_loader(run):
+    run = run(wire_format="fp32")
+    plain = with_loader(run, None, lambda _: DataLoader(Sized(), 20))
+    plain.train()
+    run.train(alone := with_loader(run, 0, lambda _: DataLoader(Sized(), 20)))
+    assert batches(alone) == batches(plain)
+    torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)  # with dropout
+
+
+class Rotates(Dataset):
+    """Maps indices to other examples in each epoch."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return 24
+
+    def __getitem__(self, index):
+        return {"input_ids": torch.tensor([(index + 5 * self.epoch) % 24])}
+
+
+class RestartsEpochLoop(TrainerCallback):
+    """Ends Trainer's epoch within the run's epoch, as a resume with the step of another learner's share does."""
+
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_epoch_stop |= state.global_step == 2
+
+
+def test_dataset_keeps_the_epoch_of_the_run_when_trainer_starts_its_next_one(run):
+    run = run()
+    trainer = with_loader(run, 0, lambda prepare: prepare(DataLoader(Rotates(), 4)), num_train_epochs=1)
+    trainer.add_callback(RestartsEpochLoop())
+    run.train(trainer)
+    assert torch.cat(trainer.recorder.batches).flatten().tolist() == list(range(24))
 
 
 def test_counted_epoch_is_reached_without_reading_the_earlier_ones():

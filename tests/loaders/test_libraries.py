@@ -1,11 +1,13 @@
 """Tests that two learners train on different examples with the loaders of other libraries."""
 
+import contextlib
 import json
 from collections import Counter
 from pathlib import Path
 
+import psutil
 import pytest
-from children import wait_until
+from children import running_children, wait_until
 from distributed.processes import TWO_RANKS, Run
 from train_with_library import LIBRARIES, NUM_EXAMPLES
 
@@ -14,17 +16,32 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 SCRIPT = Path(__file__).with_name("train_with_library.py")
 
 
+def kill_descendants(but):
+    """Kill the ranks and DataLoader workers of a failed run, which may wait in a library's barrier forever."""
+    for process, command in running_children().items():
+        # A resource tracker ends after the processes that it serves, and first removes their shared memory.
+        if process not in but and "resource_tracker" not in command:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+
+
 @pytest.fixture
 def train(tmp_path):
     """Return a function that trains two learners, and returns how often each example was trained and the status."""
     if not LIBRARIES.exists():
         pytest.skip("`make loader-libraries` installs the libraries")
+    earlier = running_children()
     run = Run(tmp_path, script=SCRIPT, expected_learners=2, min_quorum=2, num_fragments=1, sync_every=4)
 
     def train(num_ranks, **options):
         learners = [run.start_learner(who, launcher=TWO_RANKS if num_ranks == 2 else (), **options) for who in range(2)]
-        wait_until(lambda: run.alive() and not any(one.running() for one in (*learners, run.syncer)), "the run's end")
-        assert run.alive()
+        processes = (*learners, run.syncer)
+        try:
+            wait_until(lambda: run.alive() and not any(one.running() for one in processes), "the run's end")
+            assert run.alive()
+        except BaseException:
+            kill_descendants(but=earlier)
+            raise
         ranks = [json.loads(path.read_text()) for path in tmp_path.glob("examples-*.json")]
         assert len(ranks) == 2 * num_ranks
         counts, status = Counter(number for rank in ranks for number in rank), run.status()

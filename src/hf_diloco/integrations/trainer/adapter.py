@@ -33,6 +33,7 @@ from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.stack import serves
 from hf_diloco.integrations.trainer.trackers import separate_trackers
+from hf_diloco.integrations.trainer.unused_pass import UnusedPass
 from hf_diloco.integrations.trainer.user_files import link_user_files
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_parallel_sizes
@@ -64,6 +65,7 @@ class TrainerAdapter:
         self._outputs: Outputs | None = None
         self._data: TrainerData | None = None
         self._epochs: RunEpochs | None = None
+        self._unused_pass: UnusedPass | None = None
         self._loss: RecentLoss  # during train()
         self._hooks = Hooks()  # likewise
         self._has_warned_of_schedule = False
@@ -127,6 +129,7 @@ class TrainerAdapter:
         if member.feed is not None:
             self._data = TrainerData(trainer, member, self._hooks, ends_epochs=bool(self._num_epochs))
             self._epochs = RunEpochs(trainer, member, self._hooks)
+            self._unused_pass = UnusedPass(trainer, dataloader, member.feed, self._hooks)
             self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
@@ -207,7 +210,7 @@ class TrainerAdapter:
     def close(self) -> None:
         """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
         self._hooks.close()
-        self.member = self._epochs = self._data = None
+        self.member = self._epochs = self._data = self._unused_pass = None
 
     def _prepare_arguments(self) -> None:
         trainer = self.trainer
