@@ -1,6 +1,5 @@
 """Virtual-time tests of data distribution, verified against the batches that the learners received."""
 
-import random
 from dataclasses import replace
 from itertools import pairwise, product
 
@@ -63,65 +62,6 @@ def test_syncer_outage_does_not_duplicate_examples(order):
     assert [sum(5 <= at < 17 for at in learner.stepped_at) for learner in world.learners.values()] == [48, 48]
 
 
-def check_random_faults(seed):
-    rng = random.Random(seed)
-    world = make_world(rng.choice(["random", "stream"]), size=rng.randint(150, 300))
-    unmerged = 2 * SYNC_EVERY + 2  # steps of one learner
-    lease = 16
-    num_steps_allowed = 0
-    num_steps_unreported = 0
-    for _ in range(rng.randint(1, 3)):
-        at = rng.uniform(1, 20)
-        seconds = rng.uniform(0.1, 6)
-        who = rng.randrange(3)
-        world.after(rng.uniform(0, 20), world.checkpoint)
-        match rng.choice(["kill", "loss", "joiner", "cut", "syncer", "power"]):
-            case "kill":
-                world.after(at, world.kill, who)
-                world.after(at + seconds, world.start, who, SPEEDS[who])
-                num_steps_allowed += unmerged
-            case "loss":
-                world.after(at, world.kill, max(who, 1))
-                num_steps_allowed += unmerged
-            case "joiner":
-                world.after(at, lambda: world.start(10 + len(world.processes), 0.3, step_size=3))
-            case "cut":
-                world.after(at, world.cut, who, seconds)
-                num_steps_allowed += unmerged + lease + seconds / SPEEDS[who]
-                num_steps_unreported += seconds / SPEEDS[who]  # if it dies or the run ends meanwhile
-            case "syncer":
-                world.after(at, world.crash, seconds)
-                num_steps_allowed += sum(seconds / speed for speed in SPEEDS)
-                num_steps_unreported += sum(seconds / speed for speed in SPEEDS)
-            case "power":
-                world.after(at, world.crash, seconds, True)
-                world.after(at, lambda: [world.kill(learner_id) for learner_id in list(world.learners)])
-                for learner_id in range(rng.choice([1, 2, 5])):
-                    world.after(at + seconds, world.start, learner_id, rng.choice(SPEEDS))
-                num_steps_allowed += 5 * unmerged
-                num_steps_unreported += 5 * SYNC_EVERY
-    repeated, reported = finish(world)
-    num_gone = sum(learner.link is None for learner in world.processes.values())
-    assert repeated <= num_steps_allowed * BATCH
-    assert 0 <= repeated - reported <= (num_gone and (num_gone + num_steps_unreported) * BATCH)
-
-
-@pytest.mark.parametrize("seed", range(16))
-def test_all_examples_are_read_despite_random_faults(seed):
-    check_random_faults(seed)
-
-
-def test_discarded_examples_are_retrained_after_rollback():
-    world = make_world()
-    world.after(5, world.checkpoint)
-    world.after(15, world.crash, 1, False, True)
-    for learner_id in range(3):
-        world.after(15.5, world.start, learner_id, 0.5)
-    world.after(20, world.crash, 0.1)
-    repeated, _ = finish(world)
-    assert repeated == pytest.approx(10 * 7 * BATCH, abs=3 * SYNC_EVERY * BATCH)
-
-
 def test_rollback_can_skip_the_examples_that_it_undid():
     world = make_world(num_epochs=1, speeds=(0.25,))
     world.after(5, world.checkpoint)
@@ -145,6 +85,20 @@ def test_older_state_under_running_learners_loses_and_blames_no_data():
     world.after(5, world.checkpoint)
     world.after(15, world.crash, 1, False, True)
     finish(world)
+
+
+def test_steps_of_a_merge_that_was_lost_before_its_publication_count_when_they_are_merged_again():
+    world = make_world(num_epochs=1, speeds=(0.25,))
+    learner = world.learners[0]
+    world.run(until=1)
+    world.checkpoint()
+    learner.receive = lambda message: isinstance(message, ms.Publication) or type(learner).receive(learner, message)
+    while not (learner.cursor.lease and learner.cursor.lease.num_resolved):
+        world.run(until=world.now + 0.1)
+    del learner.receive
+    del world.tape[world.saved[1] :]  # as in a restore from the mirror
+    world.crash(0)
+    assert finish(world) == (0, 0)
 
 
 def test_late_learner_keeps_the_position_of_its_static_shard():

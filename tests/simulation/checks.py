@@ -12,6 +12,7 @@ from safetensors.torch import load
 
 from hf_diloco.core.codec import decode
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.monitoring.formatting import count
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.syncer.disk import events
@@ -211,6 +212,17 @@ class _FinishedRun:
         )
         if num_epochs is not None:
             num_missing = num_epochs * self._world.scenario.num_examples - at_most
+            num_missing -= self._num_excused_examples(coverage)
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")
         if not self._world.scenario.has_bad_data and not self._run.has_had("roll_back"):
             expect(not coverage.num_skipped, f"coverage: good data was skipped: {coverage}")
+
+    def _num_excused_examples(self, coverage: Coverage) -> int:
+        """Count the examples that the run has reported as unread because it lost their merges after its last epoch.
+
+        A learner that was told that the epochs are complete has left its training loop, and so ends the run.
+        """
+        has_lost_merges = self._run.has_had("restore", "fill_disk")
+        was_too_late = any(service.name in self._world.returned_when_done for service in self._run.learners)
+        is_reported = any(isinstance(event, events.Warned) and "left unread" in event.text for event in self._tape)
+        return coverage.num_unread if has_lost_merges and was_too_late and is_reported else 0

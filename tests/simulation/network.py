@@ -14,10 +14,12 @@ from torch import Tensor
 from hf_diloco.core.messages import Message
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.links.inbox import LentReceived
-from simulation.scheduler import current_process, scheduler
+from simulation.scheduler import Process, current_process, scheduler
 from simulation.threads import Queue
 
 _POISON = 0xA5  # overwrites released payloads, to expose any later read
+
+Observer = Callable[[Process, Message, Tensor | None], None]  # gets the process that dialed, and what either end sends
 
 
 class Quality(NamedTuple):
@@ -32,7 +34,7 @@ class Quality(NamedTuple):
 class Network:
     """The listeners and connections of all simulated hosts."""
 
-    def reset(self, quality: Quality, observe: Callable[[Message, Tensor | None], None]) -> None:
+    def reset(self, quality: Quality, observe: Observer) -> None:
         self.quality = quality
         self.observe = observe
         self.listeners: dict[int, Listener] = {}  # by port
@@ -61,7 +63,7 @@ class _Connection:
 
     def send(self, sender: _End, message: Message, payload: Tensor | None) -> None:
         quality = network.quality
-        network.observe(message, payload)
+        network.observe(self.ends[0].process, message, payload)
         if scheduler.rng.random() < quality.break_chance:
             self.sever("connection reset", quality.latency_seconds)
         arrives_at = scheduler.now + quality.latency_seconds * self._slowness * (0.5 + scheduler.rng.random())

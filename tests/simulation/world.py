@@ -20,7 +20,7 @@ from hf_diloco.syncer.disk.status_file import Status
 from simulation.disk import ROOT, disk
 from simulation.network import network
 from simulation.scenario import Scenario, log_uniform
-from simulation.scheduler import current_process, scheduler
+from simulation.scheduler import Process, current_process, scheduler
 from simulation.script import BadExampleError, Job, Script, Step
 from simulation.services import Service, hf_diloco
 from simulation.store import Bucket, buckets
@@ -39,16 +39,24 @@ class World:
         self.user_files: dict[str, bytes] = {}  # in the mirror
         self.only_copies: list[bytes] = []  # the learners' last checkpoints of a run that was lost
         self.has_released = False  # a syncer has told a learner that the run is over
+        self.returned_when_done: set[str] = set()  # learners that reconnected after their last epoch
+        self._out_of_epochs: set[Process] = set()
         self.runs: list[Run] = []
         disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
         network.reset(scenario.links, self._observe)
         mirror = {"mirror": "simulated://mirror"} if scenario.has_mirror else {}
         self.main = Run(self, "main", scenario.settings | mirror, scenario.num_learners)
 
-    def _observe(self, message: ms.Message, payload: Tensor | None) -> None:
-        self.has_released |= isinstance(message, ms.Released)
-        if isinstance(message, ms.Update):
-            self.updates[message.update_id, message.fragment_index] = message, payload.clone()
+    def _observe(self, learner: Process, message: ms.Message, payload: Tensor | None) -> None:
+        match message:
+            case ms.Released():
+                self.has_released = True
+            case ms.Update():
+                self.updates[message.update_id, message.fragment_index] = message, payload.clone()
+            case ms.DataLease(is_complete=True):
+                self._out_of_epochs.add(learner)
+            case ms.Hello() if learner in self._out_of_epochs:
+                self.returned_when_done.add(learner.name)
 
     def wait_until(self, condition: Callable[[], object], num_steps: float) -> bool:
         """Wait for at most the time of ``num_steps`` steps, and return whether the condition holds."""

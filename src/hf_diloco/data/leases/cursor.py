@@ -52,6 +52,7 @@ class DataCursor:
         self._allotments: list[Allotment] = []  # since the last step
         self._records: list[StepData] = []  # kept until they are resolved, for a syncer that restarts
         self._first_record = self._num_sent = self._num_confirmed = 0
+        self._accounted_steps = 0  # that no update will contain again, as of the last request
         self._epoch_ends = plan.epoch_ends
         self._num_ends_sent = len(plan.epoch_ends)
         self._request: DataRequest | None = None  # awaiting its answer
@@ -107,9 +108,11 @@ class DataCursor:
             self._bookmark_step = self.num_steps
         self._num_read_elsewhere = lease.progress - self._num_read_at_request
         self._num_confirmed = request.first_record + len(request.steps)
-        num_resolved = max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)
-        del self._records[:num_resolved]
-        self._first_record += num_resolved
+        resolved = self._records[: max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)]
+        # If the syncer loses a merge that this learner has not applied yet, the learner sends those steps again.
+        num_final = sum(record.step <= self._accounted_steps for record in resolved)
+        del self._records[:num_final]
+        self._first_record += num_final
         self._must_request = False
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
@@ -227,6 +230,7 @@ class DataCursor:
         sync_every = progress.welcome.sync_every if progress.welcome else 0
         # Compare tokens rather than steps, because steps without tokens are never merged.
         is_settled = all(own.accounted_tokens == progress.counters.tokens for own in progress.fragments)
+        self._accounted_steps = progress.counters.steps - progress.unmerged_steps()
         self._num_requests += 1
         self._requested_at, self._num_read_at_request = now, self._num_read
         self._request = DataRequest(
