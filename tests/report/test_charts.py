@@ -4,8 +4,10 @@ import numpy as np
 import pytest
 from tapes import Fault, lines
 
+from hf_diloco.chaos import faults as chaos
 from hf_diloco.report.charts import overview
-from hf_diloco.report.timeline import Timeline
+from hf_diloco.report.fault_labels import label_of
+from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 
 pytestmark = pytest.mark.fast
 
@@ -41,3 +43,30 @@ def test_period_without_a_due_merge_is_not_drawn_as_missed():
     at, shares = merge_shares(without_merges(lines(2, 100, [Fault(41, 1, steps_away=40, kills=True)])))
     quiet = (at > 52) & (at < 58)
     assert shares[:, quiet].T.tolist() == [[100, 0]] * quiet.sum() != []
+
+
+def fault_labels(timeline):
+    return [one.text for one in overview(timeline).layout.annotations if one.name == "fault"]
+
+
+def test_detected_faults_are_labelled_unless_they_are_many():
+    faults = [Fault(20 * number + 5, number % 2, steps_away=5, kills=True) for number in range(1, 10)]
+    assert fault_labels(Timeline().read(lines(2, 200, faults[:2]))) == ["learner 1 died", "learner 0 died"]
+    assert fault_labels(Timeline().read(lines(2, 200, faults))) == []
+
+
+def test_injected_fault_is_labelled_once():
+    timeline = Timeline().read(lines(2, 100, [Fault(41, 1, steps_away=5, kills=True)]))
+    timeline.incidents.append(Incident(40, 1, IncidentKind.INJECTED, "kill:learner 1"))
+    assert fault_labels(timeline) == ["learner 1 killed"]
+
+
+def test_every_kind_of_injected_fault_has_its_own_label():
+    kinds = [*chaos.KINDS, *chaos.SHARD_KINDS, *chaos.choose(["stop:rank", "disk_full", "broken_checkpoint"])]
+    labels = set()
+    for fault in (chaos.Fault(kind, target, learner_id=3) for kind, target in kinds):
+        label = label_of(Incident(0, 3 if fault.affects_one_learner else None, IncidentKind.INJECTED, str(fault)))
+        assert ":" not in label
+        assert ("learner 3" in label) == fault.affects_one_learner
+        labels.add(label)
+    assert len(labels) == len(kinds)

@@ -12,7 +12,8 @@ from plotly.graph_objects import Figure
 from plotly.subplots import make_subplots
 
 from hf_diloco._deprecated import moved_attributes
-from hf_diloco.report.timeline import StateSpan, Timeline
+from hf_diloco.report.fault_labels import label_of
+from hf_diloco.report.timeline import Incident, IncidentKind, StateSpan, Timeline
 
 Numbers = NDArray[np.float64]
 
@@ -27,7 +28,9 @@ _STATES = {
 }
 _UNITS = ((3 * 86400, 86400, "days"), (3 * 3600, 3600, "hours"), (180, 60, "minutes"), (0, 1, "seconds"))
 _MANY_FAULTS = 60  # from this number on, markers are smaller
-_TOP, _BOTTOM, _GAP = 40, 40, 60  # pixels
+_MAX_LABELS = 8  # more would overlap, so they appear only on hover
+_LABEL_ROWS = 4
+_TOP, _BOTTOM, _GAP, _LABEL_HEIGHT = 40, 40, 60, 22  # pixels
 
 
 class _TimeAxis:
@@ -83,7 +86,7 @@ def overview(timeline: Timeline) -> Figure:
     _line(figure, time, participants, "learners merged", _TEAL, row=3, fill="tozeroy")
     for begin, end in time.place(np.reshape(timeline.outages, (-1, 2))):
         for row in (1, 2, 3):
-            is_first = not figure.layout.shapes
+            is_first = not any(shape.name == "syncer down" for shape in figure.layout.shapes)
             figure.add_vrect(
                 x0=begin, x1=end, fillcolor=_GREY, opacity=0.3, line_width=0, layer="below", row=row, col=1,
                 name="syncer down", legendgroup="no syncer", showlegend=is_first,
@@ -185,10 +188,11 @@ def _is_training(spans: Iterable[StateSpan], time: _TimeAxis) -> NDArray[np.bool
 def _draw_faults(
     figure: Figure, timeline: Timeline, time: _TimeAxis, rows: dict[int, int], loss: Numbers, size: float
 ) -> None:
-    """Mark each fault on its learner's row and on the loss curve."""
+    """Mark each fault on its learner's row and on the loss curve. In a chaos test, mark only the injected faults."""
     faults = [one for one in timeline.incidents if one.is_fault]
+    faults = [one for one in faults if one.what is IncidentKind.INJECTED] or faults
     at = time.place([one.at for one in faults])
-    texts = [f"{'syncer' if one.learner_id is None else f'learner {one.learner_id}'}: {one.what}" for one in faults]
+    texts = [label_of(one) for one in faults]
     marks = {"mode": "markers", "hovertemplate": "%{text}<extra></extra>", "showlegend": False}
     marker = {"symbol": "x", "size": 9 if len(faults) < _MANY_FAULTS else 4}
     known = np.isfinite(loss)
@@ -198,6 +202,21 @@ def _draw_faults(
     places = [rows.get(one.learner_id) if one.learner_id is not None else None for one in faults]
     figure.add_scatter(x=at, y=places, text=texts, marker={**marker, "size": size}, row=2, col=1, **marks)
     _add_legend_entry(figure, "fault", mode="markers", marker={"symbol": "x", "size": 9})
+    if len(faults) <= _MAX_LABELS:
+        _label_faults(figure, faults, time)
+
+
+def _label_faults(figure: Figure, faults: list[Incident], time: _TimeAxis) -> None:
+    """Name each fault in the loss chart, next to a vertical line. Consecutive labels are at different heights."""
+    for index, fault in enumerate(faults):
+        at = float(time.place(fault.at))
+        is_near_end = at > 0.85 * time.range[1]
+        figure.add_vline(x=at, line={"color": _GREY, "width": 1, "dash": "dot"}, row=1, col=1)
+        figure.add_annotation(
+            text=label_of(fault), name="fault", x=at, xref="x", xanchor="right" if is_near_end else "left", y=1,
+            yref="y domain", yanchor="top", yshift=-_LABEL_HEIGHT * (index % _LABEL_ROWS), showarrow=False,
+            font={"size": 14},
+        )  # fmt: skip
 
 
 def _add_legend_entry(figure: Figure, name: str, **style: Any) -> None:
