@@ -1,5 +1,7 @@
 """Tests for the `diloco_config` section of an Accelerate config file."""
 
+import dataclasses
+import inspect
 import json
 
 import pytest
@@ -13,6 +15,7 @@ from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.commands import plan_launchers
 from hf_diloco.launcher.config_file import job_defaults, learner_settings, read_config_file
+from hf_diloco.launcher.job_options import JobOptions
 
 pytestmark = pytest.mark.fast
 
@@ -134,3 +137,14 @@ def test_join_command_reads_diloco_config(write, monkeypatch):
     plugin, launcher, _ = invoke(monkeypatch, join, "JoinedLearner", command)
     assert (plugin.epochs, plugin.token_file, plugin.join_timeout_seconds) == (2.0, "token", 5.0)
     assert learner_settings(launcher.config_file)["HF_DILOCO_DISTRIBUTE_DATA"] == "False"
+
+
+@pytest.mark.parametrize("option", dataclasses.fields(JobOptions), ids=lambda option: option.name)
+def test_job_option_is_a_flag_an_argument_and_a_key(tmp_path, option):
+    (flag,) = (
+        one for one in typer.main.get_command(make_app("launch")).commands["launch"].params if one.name == option.name
+    )
+    assert flag.help == option.metadata["help"]
+    assert option.name in inspect.signature(Run).parameters
+    (tmp_path / "job.yaml").write_text(f"diloco_config:\n  {option.name}: 1")
+    assert list(job_defaults([tmp_path / "job.yaml"])) == [option.name]

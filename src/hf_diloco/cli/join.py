@@ -19,7 +19,7 @@ from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.instructions import own_command
 from hf_diloco.launcher.join import JoinedLearner, JoinOutcome
-from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, DEFAULT_SHUTDOWN_SECONDS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
@@ -72,17 +72,11 @@ def join(
         Path | None, options.config_file_option("Accelerate config file for this learner.")
     ] = None,
     nproc_per_learner: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            show_default="from --accelerate-config, or 1 per GPU",
-            help="Number of processes of this learner.",
-        ),
+        int | None, options.job_option("nproc_per_learner", show_default="from --accelerate-config, or 1 per GPU")
     ] = None,
     module: options.Module = False,
     max_restarts: Annotated[int, options.max_restarts_option(True)] = DEFAULT_MAX_RESTARTS,
-    shutdown_seconds: options.ShutdownSeconds = 30.0,
+    shutdown_seconds: options.ShutdownSeconds = DEFAULT_SHUTDOWN_SECONDS,
     no_attach: options.NoAttach = False,
     state_dir: Annotated[
         Path | None,
@@ -96,10 +90,9 @@ def join(
     epochs: options.Epochs = None,
     gpus_per_learner: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
+        options.job_option(
+            "gpus_per_learner",
             min=1,
-            show_default="1 per process, if available",
             help="GPUs of this learner, with one process on each unless --nproc-per-learner is lower.",
         ),
     ] = None,

@@ -17,7 +17,7 @@ from hf_diloco.config import TRANSPORT_VARIABLE
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.ray.backend import RayBackend
 from hf_diloco.launcher.run import Run
-from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, DEFAULT_SHUTDOWN_SECONDS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.monitoring.status import remember_resume_command
@@ -42,9 +42,7 @@ def launch(
             metavar="STEP", min=0, help="With --resume, continue from this checkpoint. Later progress is discarded."
         ),
     ] = None,
-    skip_data: Annotated[
-        bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
-    ] = False,
+    skip_data: options.SkipData = False,
     restart: Annotated[
         bool, typer.Option("--restart", help=f"Restart failed learners. Same as --max-restarts {DEFAULT_MAX_RESTARTS}.")
     ] = False,
@@ -53,7 +51,7 @@ def launch(
     module: options.Module = False,
     nproc_per_learner: Annotated[int | None, options.job_option("nproc_per_learner")] = None,
     max_restarts: Annotated[int | None, options.job_option("max_restarts")] = None,
-    shutdown_seconds: options.ShutdownSeconds = 30.0,
+    shutdown_seconds: options.ShutdownSeconds = DEFAULT_SHUTDOWN_SECONDS,
     no_attach: options.NoAttach = False,
     env: Annotated[
         list[str] | None,

@@ -62,7 +62,7 @@ _DEFAULT_TO_NUM_LEARNERS = ("expected_learners", "num_shards")  # in commands th
 def job_option(name: str, *flags: str, **changes: Any) -> Any:
     """Return the option for a field of `JobOptions`. ``changes`` adapt it to one command."""
     metadata = JobOptions.__dataclass_fields__[name].metadata
-    return typer.Option(*flags, rich_help_panel=_panel_of(name), **{**metadata, **changes})
+    return typer.Option(*flags, **{"rich_help_panel": _panel_of(name), **metadata, **changes})
 
 
 def _panel_of(name: str) -> str | None:
@@ -77,6 +77,9 @@ Module = Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a mo
 NoAttach = Annotated[
     bool,
     typer.Option("--no-attach", help="Do not attach to the script's Trainer or loop.", rich_help_panel=LEARNERS),
+]
+SkipData = Annotated[
+    bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
 ]
 Epochs = Annotated[float | None, job_option("epochs")]
 ShutdownSeconds = Annotated[float, job_option("shutdown_seconds", "--shutdown-seconds", "--grace-seconds")]

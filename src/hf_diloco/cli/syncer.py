@@ -14,7 +14,16 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from hf_diloco.cli.options import NETWORK, Advertise, MetricsPort, ReportTo, config_file_option, with_settings
+from hf_diloco.cli.options import (
+    NETWORK,
+    Advertise,
+    MetricsPort,
+    ReportTo,
+    SkipData,
+    config_file_option,
+    job_option,
+    with_settings,
+)
 from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
@@ -31,11 +40,8 @@ _REFRESH_SECONDS = 0.5
 
 @with_settings
 def syncer(
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address to listen on. Port 0 selects a free port.")],
-    run_dir: Annotated[
-        Path,
-        typer.Option(metavar="DIR", help="Directory for the event tape, checkpoints, auth token and global model."),
-    ],
+    listen: Annotated[str, job_option("listen", show_default=False)],
+    run_dir: Annotated[Path, job_option("run_dir", show_default=False)],
     settings: dict[str, Any],
     go_back_to: Annotated[
         int | None,
@@ -47,9 +53,7 @@ def syncer(
             "command does not repeat the rollback.",
         ),
     ] = None,
-    skip_data: Annotated[
-        bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
-    ] = False,
+    skip_data: SkipData = False,
     accelerate_config: Annotated[Path | None, config_file_option("The job's Accelerate config file.")] = None,
     advertise: Advertise = None,
     report_to: ReportTo = None,

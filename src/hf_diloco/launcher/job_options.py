@@ -59,7 +59,7 @@ class JobOptions:
     )
     listen: str | None = _option(
         "HOST:PORT",
-        "Address that the syncer listens on. Use 0.0.0.0:29600 to let other machines join.",
+        "Address that the syncer listens on. Use 0.0.0.0:29600 to let other machines join. Port 0 selects a free port.",
         shown="127.0.0.1:0, or this node's address on Ray",
     )
     advertise: str | None = _option(
