@@ -109,7 +109,10 @@ class GlobalState:
         sample.merge(0, accumulator.result(), Version(1, 1), updates)
 
     def configure(self, fragment_index: int, config: SyncerConfig) -> None:
-        """Give one fragment the settings of a resumed syncer, for a replay. This resets its momentum."""
+        """Merge one fragment with ``config`` from now on, and reset the momentum of its outer optimizer.
+
+        A replay calls this where the recorded run was resumed with other settings.
+        """
         self._configs[fragment_index] = config
         value, fragment = self.values[fragment_index], self.layout.fragments[fragment_index]
         self._outer[fragment_index] = OuterOptimizer.for_fragment(value, fragment, self.layout, config)
