@@ -4,10 +4,12 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
+SUITES := direct old-tapes reverts scripts frameworks benchmarks gpu emulated installs slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv loader-libraries demo test test-all test-direct test-old-tapes test-reverts test-scripts test-frameworks test-benchmarks test-gpu test-emulated test-ray test-installs test-slurm test-kubernetes wheel docs lint clean
+.PHONY: venv loader-libraries demo test test-long test-extra test-all wheel docs lint clean
+.PHONY: $(addprefix suite-,$(SUITES)) $(addprefix test-,$(SUITES))
 
 venv: $(STAMP)
 
@@ -31,53 +33,61 @@ demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minute
 test: $(STAMP)  ## the quick tests
 	$(RUN) pytest -m "not long" -n 2 --dist worksteal
 
-test-all: $(STAMP) loader-libraries  ## what is too long for `make test`
+test-long: $(STAMP) loader-libraries  ## what is too long for `make test`
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest -m "long and not alone" -n 2 --dist worksteal
 	$(RUN) pytest -m "long and alone"
 
-test-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the direct transport, and chaos on a mixed run
+test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
+	$(if $(filter $(SUITE),$(SUITES)),,$(error Set SUITE to one of: $(SUITES)))
+	$(MAKE) $(addprefix suite-,$(SUITE))
+
+# Earlier names of these targets.
+test-all: test-long
+$(addprefix test-,$(SUITES)): test-%: suite-%
+
+suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the direct transport, and chaos on a mixed run
 	TESTS_TRANSPORT=direct $(RUN) pytest -n 2 --dist worksteal tests/cli/test_chaos.py tests/cli/test_replay_command.py \
 		$(addprefix tests/distributed/test_,faults.py syncer_kills.py shard_kills.py chaos_network.py)
 	$(RUN) pytest -rP --show-capture=stdout tests/cli/check_mixed_chaos.py
 
-test-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; needs the git history
+suite-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; needs the git history
 	$(RUN) pytest tests/cli/check_old_tapes.py
 
-test-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
+suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py
 
-test-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
+suite-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest -rP --show-capture=stdout tests/dropin/all_scripts.py
 
-test-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and train with each; needs a Hub tokenizer
+suite-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and train with each; needs a Hub tokenizer
 	$(RUN) pytest -rP --show-capture=stdout tests/frameworks/check_frameworks.py
 
-test-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root and a Hub model
+suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root and a Hub model
 	$(RUN) pytest -n 2 --dist worksteal tests/slow_benchmarks.py tests/test_benchmarks.py
 
-test-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
+suite-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
 	$(BIN)/python -c "import torch; torch.zeros(1).cuda()"
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest tests/gpu/test_*.py tests/gpu/real_kernels.py
 	$(BIN)/python benchmarks/learner/callback_overhead.py
 
-test-emulated: $(STAMP)  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
+suite-emulated: $(STAMP)  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(BIN)/python tests/cuda_emulator -m pytest -n 2 --dist worksteal tests/gpu tests/cuda_emulator/check_safeguards.py
 
-test-installs: $(STAMP)  ## train with the committed code on conda-forge's Python, the lower bounds and the newest releases
+suite-installs: $(STAMP)  ## train with the committed code on conda-forge's Python, the lower bounds and the newest releases
 	$(RUN) pip install --quiet uv
 	$(BIN)/python tests/platforms/check_installs.py
 
-test-slurm: $(STAMP)  ## run examples/cluster/slurm on a private three-node Slurm; requires root
+suite-slurm: $(STAMP)  ## run examples/cluster/slurm on a private three-node Slurm; requires root
 	PATH="$(abspath $(BIN)):$$PATH" bash tests/platforms/check_slurm.sh
 
-test-kubernetes: $(STAMP)  ## the Helm chart on an API server, and its pods in namespaces; needs root and micromamba
+suite-kubernetes: $(STAMP)  ## the Helm chart on an API server, and its pods in namespaces; needs root and micromamba
 	$(RUN) pytest -rP --show-capture=stdout tests/platforms/check_kubernetes.py
 
-test-ray: $(STAMP)  ## Ray clusters in network namespaces, with a Hub model; needs root
+suite-ray: $(STAMP)  ## Ray clusters in network namespaces, with a Hub model; needs root
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,ray]'
 	$(RUN) pytest tests/launcher/test_ray.py tests/launcher/ray_scenarios.py
 

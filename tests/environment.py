@@ -24,7 +24,7 @@ def _isolate():
         if name.startswith(_PREFIXES) or name in _NAMES:
             del os.environ[name]
     os.environ[_SAVED] = json.dumps(hub)
-    if transport := os.environ.get("TESTS_TRANSPORT"):  # see `make test-direct`
+    if transport := os.environ.get("TESTS_TRANSPORT"):  # see `make test-extra SUITE=direct`
         os.environ["HF_DILOCO_TRANSPORT"] = transport
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1", TOKENIZERS_PARALLELISM="false")
     os.environ["USE_HUB_KERNELS"] = "0"  # Transformers would download kernels for a model on a CUDA device

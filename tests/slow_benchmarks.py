@@ -1,4 +1,4 @@
-"""Smoke tests for benchmarks that are too slow for CI. Run them with `make test-benchmarks`."""
+"""Smoke tests for benchmarks that are too slow for CI. Run them with `make test-extra SUITE=benchmarks`."""
 
 import math
 

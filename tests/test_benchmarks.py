@@ -1,4 +1,4 @@
-"""Smoke tests for the fast benchmarks. `make test-benchmarks` also runs slow_benchmarks.py."""
+"""Smoke tests for the fast benchmarks. `make test-extra SUITE=benchmarks` also runs slow_benchmarks.py."""
 
 import re
 from pathlib import Path

@@ -72,7 +72,12 @@ def test_documented_paths_exist():
 
 def test_make_targets_exist():
     makefile = (ROOT / "Makefile").read_text()
-    assert [target for _, target in found(r"`make ([\w-]+)") if f"\n{target}:" not in makefile] == []
+    suites = re.search(r"\nSUITES := (.*)", makefile)[1].split()
+    assert suites == re.findall(r"\nsuite-([\w-]+):", makefile)
+    assert [suite for suite in suites if f"\n| `{suite}` |" not in (ROOT / "CONTRIBUTING.md").read_text()] == []
+    assert [suite for _, suite in found(r"SUITE=([a-z-]+)") if suite not in suites] == []
+    targets = {*re.findall(r"\n([\w-]+):", makefile), *(f"test-{suite}" for suite in suites)}
+    assert [target for _, target in found(r"`make ([\w-]+)") if target not in targets] == []
 
 
 def test_documented_python_names_resolve():

@@ -1,4 +1,4 @@
-"""A chaos test of a sharded run whose learners use different transports. Run it with `make test-direct`."""
+"""A chaos test of a sharded run whose learners use different transports. Run it with `make test-extra SUITE=direct`."""
 
 import json
 import sys

@@ -1,5 +1,6 @@
-"""Records runs with old releases and replays them with the current code. Needs the git history: `make test-old-tapes`.
+"""Records runs with old releases and replays them with the current code.
 
+Run it with `make test-extra SUITE=old-tapes`, which needs the git history.
 A stored tape cannot replace this check, because results are bitwise identical only on the same processor type.
 """
 

@@ -1,5 +1,6 @@
-"""Checks that the conformance tests fail when a behavior that they guard is removed. Run it with `make test-reverts`.
+"""Checks that the conformance tests fail when a behavior that they guard is removed.
 
+Run it with `make test-extra SUITE=reverts`.
 Each case edits one line in a copy of the source, and runs the conformance tests that match a `-k` expression on it.
 """
 

@@ -1,4 +1,4 @@
-"""Tests for all unmodified training scripts. They are too slow for CI, so run them with `make test-scripts`."""
+"""Tests all unmodified training scripts, which is too slow for CI. Run it with `make test-extra SUITE=scripts`."""
 
 import pytest
 from unedited import OUTPUTS, check_survives_a_kill

@@ -160,7 +160,7 @@ def test_environment_variables_exist(path):
 
 
 def test_chart_uses_flags_that_exist():
-    """Rendering needs Helm, so `make test-kubernetes` does that."""
+    """Rendering needs Helm, so `make test-extra SUITE=kubernetes` does that."""
     commands = typer.main.get_command(make_app()).commands
     for template, names in (("learners.yaml", ["join"]), ("syncer.yaml", ["syncer", "shard"])):
         flags = set(re.findall(r'"(--[\w-]+)=', (CHART / "templates" / template).read_text()))

@@ -1,4 +1,4 @@
-"""Tests that run unmodified fine-tuning frameworks with `hf-diloco launch`. Run them with `make test-frameworks`."""
+"""Tests that launch unmodified fine-tuning frameworks. Run them with `make test-extra SUITE=frameworks`."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Tests that need a CUDA device: `make test-gpu` runs them on GPUs, and `make test-emulated` on the emulator."""
+"""Tests that need a CUDA device: `make test-extra SUITE=gpu` uses GPUs, and `SUITE=emulated` the emulator."""
 
 import sys
 from pathlib import Path
@@ -18,7 +18,7 @@ def pytest_report_header():
 @pytest.fixture(autouse=True)
 def device_faults(tmp_path, monkeypatch):
     """Fail the test if the emulator detects a race in hf-diloco in any process. Yields the path of the fault log."""
-    assert torch.cuda.is_available(), "these tests need a CUDA device; without one, run `make test-emulated`"
+    assert torch.cuda.is_available(), "without a CUDA device, run `make test-extra SUITE=emulated`"
     path = tmp_path / "device-faults.txt"
     path.touch()
     monkeypatch.setenv("EMULATED_CUDA_FAULTS", str(path))

@@ -1,4 +1,4 @@
-"""Tests that need real CUDA kernels and cannot run on the emulator. Only `make test-gpu` collects this file."""
+"""Tests that need real CUDA kernels, which the emulator lacks. Only `make test-extra SUITE=gpu` collects this file."""
 
 import pytest
 from test_training import check_two_learners

@@ -1,4 +1,4 @@
-"""Tests of the Ray backend that are too slow for CI. Run them with `make test-ray`."""
+"""Tests of the Ray backend that are too slow for CI. Run them with `make test-extra SUITE=ray`."""
 
 import os
 import re

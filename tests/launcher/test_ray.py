@@ -1,4 +1,4 @@
-"""Tests for the Ray backend. `make test-ray` also runs the longer tests in ray_scenarios.py."""
+"""Tests for the Ray backend. `make test-extra SUITE=ray` also runs the longer tests in ray_scenarios.py."""
 
 import signal
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Installs the committed code in separate environments and trains with it. Run with `make test-installs`.
+"""Installs the committed code in separate environments and trains with it. Run with `make test-extra SUITE=installs`.
 
 In each environment, the package is installed both from a git URL and from the wheel. The two must install the same
 files, so training only needs to run once. The environments are reused between runs and need about 15 GB of disk space.

@@ -1,4 +1,4 @@
-"""Checks the Dockerfile, the Helm chart and the JobSet example. Run with `make test-kubernetes`, as root.
+"""Checks the Dockerfile, the Helm chart and the JobSet example. Run with `make test-extra SUITE=kubernetes`, as root.
 
 A real API server validates the objects. No image is built and no kubelet runs: see containers.py for what does.
 Set TESTS_IMAGE_DIR to keep the installed packages between runs.

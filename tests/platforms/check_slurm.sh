@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs examples/cluster/slurm on a real Slurm with three nodes: `make test-slurm`.
+# Runs examples/cluster/slurm on a real Slurm with three nodes: `make test-extra SUITE=slurm`.
 # Requires root and: apt-get install --no-install-recommends slurmd slurmctld slurm-client munge iproute2
 # The cluster has its own network, mount and PID namespaces: it has no outside route and ends with this script.
 set -euo pipefail

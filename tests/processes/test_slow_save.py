@@ -1,4 +1,7 @@
-"""Tests that a slow save survives SIGTERM to every process, as Slurm sends it. `make test-installs` runs this too."""
+"""Tests that a slow save survives SIGTERM to every process, as Slurm sends it.
+
+`make test-extra SUITE=installs` runs this file too.
+"""
 
 import os
 import sys

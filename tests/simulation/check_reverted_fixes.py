@@ -1,4 +1,4 @@
-"""Checks that random seeds find known bugs when their fixes are removed. Run it with `make test-reverts`.
+"""Checks that random seeds find known bugs when their fixes are removed. Run it with `make test-extra SUITE=reverts`.
 
 Each case edits a copy of the source, and simulates the seeds from 0 upwards until one reports the expected problem.
 """
