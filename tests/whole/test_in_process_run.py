@@ -417,6 +417,19 @@ def test_temporary_leave_is_a_preemption_only_if_reported(tmp_path, preempted):
     assert [(line["for_good"], line["preempted"]) for line in world.tape("leave")] == [(False, preempted)]
 
 
+def test_announced_preemption_is_recorded_if_the_goodbye_never_arrives(tmp_path):
+    world = World(tmp_path, num_fragments=2)
+    learner = world.learner(0)
+    learner.join()
+    learner._exchange.send(ms.Leaving(reason="a spot notice", preempted=True))
+    learner._exchange.close(drain_seconds=DEADLINE_SECONDS)
+    learner.close()
+    wait_until(lambda: world.tape("leave"), "the end of the connection")
+    world.syncer.stop()
+    world.join()
+    assert [(line["reason"], line["preempted"]) for line in world.tape("leave")] == [("a spot notice", True)]
+
+
 def test_stopped_syncer_handles_a_queued_goodbye(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     receive = EventPump.receive
 

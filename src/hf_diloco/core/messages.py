@@ -239,6 +239,7 @@ class Leaving:
     """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
 
     reason: str
+    preempted: bool = False  # as in `Goodbye`, for which a preempted learner may have no time left
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -324,17 +324,18 @@ class LearnerState:
         self.has_trained = True
         self.counters.timer.step(now)
 
-    def final_messages(self, reason: str = "") -> list[ms.Message]:
+    def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
         """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.
 
         Args:
             reason: Why the learner is leaving early. Empty if it has finished.
+            preempted: Whether it is shutting down after a signal.
         """
         self._finished = self._finished or not reason
         if not self.link.is_up or self.link.sent_reason == reason:
             return []
         self.link.sent_reason = reason
-        return [self.report(), *([ms.Leaving(reason=reason)] if reason else [])]
+        return [self.report(), *([ms.Leaving(reason=reason, preempted=preempted)] if reason else [])]
 
     def plan(self, max_operations: int, now: float, max_copies: int | None = None) -> list[Operation]:
         """Return the operations to run at this step boundary.

@@ -18,12 +18,14 @@ class Drain:
         learner_id: The id of the learner.
         exchange: Its connection to the syncer.
         reason: Why it leaves.
+        preempted: Whether it is shutting down after a signal.
     """
 
-    def __init__(self, learner_id: int, exchange: Exchange, reason: str) -> None:
+    def __init__(self, learner_id: int, exchange: Exchange, reason: str, *, preempted: bool) -> None:
         self._learner_id = learner_id
         self._exchange = exchange
         self._reason = reason
+        self._preempted = preempted
         self._active_at = time.monotonic()
 
     @property
@@ -39,7 +41,7 @@ class Drain:
             self._active_at = now
         if self.is_complete or now >= min(deadline, self._active_at + patience_seconds):
             return Control.DONE
-        for message in exchange.final_messages(self._reason):
+        for message in exchange.final_messages(self._reason, preempted=self._preempted):
             exchange.send(message)
         return Control.CONTINUE
 

@@ -229,9 +229,9 @@ class Exchange:
             if not is_idle or not (has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 
-    def final_messages(self, reason: str = "") -> list[ms.Message]:
+    def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
         with self._changed:
-            return self.progress.final_messages(reason)
+            return self.progress.final_messages(reason, preempted=preempted)
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics from :meth:`LearnerState.metrics`, plus the number of payload bytes sent and received."""

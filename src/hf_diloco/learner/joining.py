@@ -159,6 +159,8 @@ class JoinTimeout:
         if progress.welcome is None:
             return f"the syncer at {self._address} to respond; it may be loading or saving the model"
         num_held = sum(own.version is not None for own in progress.fragments)
+        if not num_held:
+            return "the first fragment of the global parameters; a new run first has to get them from a learner"
         if num_held < len(progress.fragments):
             self._download = self._download or TransferProgress(len(progress.fragments))
             self._download.update(num_held)

@@ -418,11 +418,12 @@ class Leader(Rank):
     def drain(self, reason: str, seconds: float) -> bool:
         """Wait up to ``seconds`` for the unmerged steps to be merged, and return whether nothing is left to wait for.
 
-        The updates that the syncer has requested by then continue to be sent in the background, so the caller can save
-        a checkpoint meanwhile. :meth:`leave` must follow, and then waits only as long as updates keep moving.
+        This is the first half of a preemption. The updates that the syncer has requested by then continue to be sent in
+        the background, so the caller can save a checkpoint meanwhile. :meth:`leave` must follow, and then waits only as
+        long as updates keep moving.
         """
         self._flush()
-        self._drain = Drain(self.learner_id, self._exchange, reason)
+        self._drain = Drain(self.learner_id, self._exchange, reason, preempted=True)
         self._until(partial(self._drain.poll, time.monotonic() + seconds, math.inf))
         return self._ranks.start_vote([self._drain.is_complete])()[0]
 
@@ -440,7 +441,7 @@ class Leader(Rank):
         """
         self._flush()
         patience_seconds = self._plugin.drain_seconds if self._drain else math.inf
-        drain = self._drain or Drain(self.learner_id, self._exchange, reason)
+        drain = self._drain or Drain(self.learner_id, self._exchange, reason, preempted=preempted)
         self._until(partial(drain.poll, time.monotonic() + drain_seconds, patience_seconds))
         drain.report()
         is_hasty = preempted and not drain.is_complete and self._exchange.queued_bytes() > 0

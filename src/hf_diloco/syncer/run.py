@@ -123,6 +123,7 @@ class RunCoordinator:
             self.rounds.outer_step = max(self.rounds.outer_step, saved[0].facts.global_step)
         self._evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self._hangs = Hangs(self.rounds.members, tape)
+        self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
     def _resume(
         self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int, confirm: Confirm
@@ -172,6 +173,7 @@ class RunCoordinator:
         )
         plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
         to_welcome = [learner_id]
+        self._preemptions.pop(learner_id, None)
         self._evaluations.forget(learner_id)
         self._hangs.forget(learner_id)
         if self.rounds.phase == "training" and self.run_spec.extend(learner_id, hello):
@@ -187,9 +189,11 @@ class RunCoordinator:
         self._shards.open_session(learner_id)
         self._handle(learner_id, hello)
 
-    def leave(self, learner_id: int, goodbye: ms.Goodbye) -> None:
-        """Record that a learner left or disconnected."""
+    def disconnect(self, learner_id: int, reason: str) -> None:
+        """Record that a learner's connection has ended, unless the learner has already said goodbye."""
         if self._is_connected(learner_id):
+            preemption = self._preemptions.get(learner_id)
+            goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
             self._remove(learner_id, goodbye)
 
     def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
@@ -264,13 +268,15 @@ class RunCoordinator:
                 self._constants.request(learner_id, message)
             case ms.Leaving(reason=reason):
                 logger.info("[syncer · step %d] Learner %d is leaving: %s", self.outer_step, learner_id, reason)
+                if message.preempted:
+                    self._preemptions[learner_id] = reason
                 self._handle(learner_id, message)
             case ms.Statistic():
                 self.initial_model.take_statistic(learner_id, message, payload)
             case ms.Goodbye():
                 self.initial_model.on_leave(learner_id)
                 self.ledger.account(learner_id).has_ended = True
-                self.leave(learner_id, message)
+                self._remove(learner_id, message)
             case _:
                 self._on_initial_model(learner_id, message, payload)
 

@@ -282,7 +282,7 @@ class Syncer:
             finally:
                 event.release()
         elif isinstance(event, LinkDown) and self._run is not None:
-            self._run.leave(event.learner_id, ms.Goodbye(reason=event.reason, for_good=False))
+            self._run.disconnect(event.learner_id, event.reason)
             if not self._run.initial_model.complete and not any(
                 other.linked for other in self._run.rounds.members.values()
             ):
