@@ -12,6 +12,7 @@ from stored_world import StoredWorld
 
 from hf_diloco import SyncerConfig
 from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.syncer.mirror.background import Mirror
 from hf_diloco.syncer.mirror.restore import restore_if_empty
 from hf_diloco.syncer.service import Syncer
 
@@ -76,6 +77,27 @@ def test_outage_of_the_store_does_not_stop_training(tmp_path):
     enough.set()
     world.join()
     assert sum("mirror" in line["text"] for line in world.tape("warning")) == 1
+
+
+def test_first_stop_does_not_abandon_the_upload_of_the_final_model(tmp_path, monkeypatch):
+    world, enough = start(tmp_path)
+    has_checked = threading.Event()
+
+    def finish(mirror, *, is_finished, gives_up, finish=Mirror.finish):
+        world.syncer.stop()
+        assert not gives_up()
+        warning = finish(mirror, is_finished=is_finished, gives_up=gives_up)
+        world.syncer.stop()
+        assert gives_up()
+        has_checked.set()
+        return warning
+
+    monkeypatch.setattr(Mirror, "finish", finish)
+    world.await_merges()
+    enough.set()
+    world.join()
+    assert has_checked.is_set()
+    assert (tmp_path / "mirror" / "model" / "model.safetensors").exists()
 
 
 def test_old_host_stops_mirroring_after_a_restore(tmp_path):

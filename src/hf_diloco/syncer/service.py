@@ -80,6 +80,7 @@ class Syncer:
         self._links = links
         self._directory = run_directory
         self._stopping = threading.Event()
+        self._num_stops = 0
         self._start = time.monotonic()
         self._resumption = Resumption(config, run_directory, go_back_to, skip_data=skip_data)
         saved, history = self._resumption.saved, self._resumption.history
@@ -169,11 +170,16 @@ class Syncer:
             self._tape.close()
 
     def _finish_mirror(self, *, has_ended: bool) -> None:
-        was_stopping = self._stopping.is_set()
+        was_stopping = has_noticed_stop = self._stopping.is_set()
 
         def gives_up() -> bool:
+            nonlocal has_noticed_stop
             self._refresh_status()
-            return self._stopping.is_set() and not was_stopping
+            # The first signal may be a preemption, after which the mirror would hold the only copy of the model.
+            if self._stopping.is_set() and not has_noticed_stop:
+                has_noticed_stop = True
+                logger.warning("[syncer] Finishing the upload to the mirror. Press Ctrl-C again to abandon it.")
+            return self._num_stops > 1 and not was_stopping
 
         if warning := self.mirror.finish(is_finished=has_ended, gives_up=gives_up):
             self._tape.warn(warning)
@@ -181,6 +187,7 @@ class Syncer:
 
     def stop(self) -> None:
         """Ask :meth:`run` to save a checkpoint and return. Safe to call from a signal handler."""
+        self._num_stops += 1
         self._stopping.set()
 
     @property

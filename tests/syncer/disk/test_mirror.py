@@ -382,6 +382,18 @@ def test_request_that_hangs_is_reported(run, monkeypatch):
     assert ["for over an hour" in warning for warning in warnings] == [True]
 
 
+def test_abandoned_upload_is_an_error_in_the_status(run, monkeypatch):
+    answered = threading.Event()
+    monkeypatch.setattr(Store, "names", lambda *args, names=Store.names: answered.wait() and names(*args))
+    mirror = background.Mirror(SyncerConfig(mirror=run.url), run.directory)
+    mirror.announce()
+    assert "lacks the last checkpoint" in mirror.finish(is_finished=False, gives_up=lambda: True)
+    answered.set()
+    mirror._thread.join()  # the success of an earlier job does not hide it
+    mirror.describe(status := Status())
+    assert status.mirror_error == "The upload was interrupted."
+
+
 def test_mirror_of_release_0_4_is_restored_and_continued(tmp_path):
     with tarfile.open(Path(__file__).parents[2] / "releases" / "aed0e0f" / "mirror.tar.gz") as archive:
         archive.extractall(tmp_path, filter="data")

@@ -29,6 +29,7 @@ _WARN_EVERY_SECONDS = 3600.0
 _STALLED_SECONDS = 3600.0  # for one request; a fragment of 3 GiB takes that long at 7 Mbit/s
 _LOG_EVERY_SECONDS = 30.0
 _POLL_SECONDS = 0.1
+_INTERRUPTED = "The upload was interrupted."
 
 
 class Mirror:
@@ -44,6 +45,7 @@ class Mirror:
             self._uploader = Uploader(open_mirror(directory, self._url), directory, self._warnings.append)
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None  # of the last job
+        self._has_given_up = False  # on the last upload, whose thread may still be running
         self._due_at = 0.0 if config.mirror else math.inf
         self._quiet_until: dict[str, float] = {}  # by the subject of a warning
         self._started_at = time.time()
@@ -147,7 +149,7 @@ class Mirror:
         checkpoints = list(checkpoints_by_step(self._directory.checkpoints).values())
         if self._uploader is None or not checkpoints:
             return None
-        reason: object = "The upload was interrupted."
+        reason: object = _INTERRUPTED
         # An upload in progress completes first. If a scheduler's kill follows soon, a new one would not be in time.
         if self._wait(gives_up):
             self.upload(checkpoints[-1], is_finished=is_finished)
@@ -162,6 +164,7 @@ class Mirror:
         log_at = time.monotonic() + _LOG_EVERY_SECONDS
         while self._thread is not None and self._thread.is_alive():
             if gives_up():
+                self._has_given_up = True
                 return False
             self._thread.join(_POLL_SECONDS)
             if time.monotonic() >= log_at:
@@ -173,6 +176,8 @@ class Mirror:
     def describe(self, status: Status) -> None:
         """Add the state of the mirror to a status."""
         status.mirror_error = None if self._error is None else str(self._error)
+        if self._has_given_up:
+            status.mirror_error = _INTERRUPTED
         if self._uploader is None:
             return
         copied_at = self._started_at  # the age is always set, so that an alert on it also fires without any copy
