@@ -76,7 +76,9 @@ class WorkShares:
         counted = self.num_tokens[index] - member.fragments[index].num_tokens_applied
         # For the time before this syncer process, assume that each other learner trained as fast as this one.
         num_uncounted_steps = max(self._initial[index].outer_step - update.diverged_at, 0)
-        num_others = sum(not other.left for other in self._members.values() if other is not member)
+        others = [other for other in self._members.values() if other is not member]
+        # If all of them have left, one must still have trained those steps.
+        num_others = sum(not other.left for other in others) or min(len(others), 1)
         return counted + num_uncounted_steps * num_others * update.tokens / update.steps
 
 
