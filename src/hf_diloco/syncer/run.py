@@ -160,6 +160,8 @@ class RunCoordinator:
             self._refuse_evicted(learner_id)
             return
         tokens_lost = self.ledger.account(learner_id).begin(hello)
+        if self.rounds.phase == "finished":  # it only fetches the final parameters
+            self.ledger.end()
         lost = f" Its previous process lost at least {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
         self._tape.record(
