@@ -74,6 +74,7 @@ def _as_base(saved: SavedRun, history: History, ancestry: Ancestry, tape_bytes: 
         incarnation=history.incarnation,
         num_restarts=history.num_restarts,
         is_running=history.is_running,
+        lost_until=0,  # the ancestry decides whether a learner with earlier parameters may join
     )
     return replace(saved, facts=facts)
 

@@ -27,7 +27,7 @@ class Recovery(NamedTuple):
 
     protocol: Recovered  # the state that `Rounds` resumes from
     merges: list[events.Round]  # since the checkpoint, and part of the restored parameters
-    lost_until: int  # step of the last merge that could not be restored; 0 if there is none
+    lost_until: int  # step of the newest merge that this or an earlier recovery has lost; 0 if there is none
 
     def norms(self) -> list[list[float]]:
         """Return the update norms in :attr:`merges`, normalized per inner step and grouped by fragment."""
@@ -80,6 +80,7 @@ def recover(
     assert saved.run_spec.config.total_steps is not None
     step = min(max(version.outer_step for version in state.versions), saved.run_spec.config.total_steps)
     tokens = sum(update.tokens for merge in lost for update in merge.participants) / state.layout.num_fragments
+    lost_until = max([history.lost_until, *(merge.version.outer_step for merge in lost)])
     tape.record(
         events.Recovered(
             incarnation=incarnation,
@@ -88,6 +89,7 @@ def recover(
             merges=len(merges),
             merges_lost=len(lost),
             tokens_lost=tokens,
+            lost_until=lost_until,
             ancestry=history.ancestry,
         ),
         durable=True,  # the new versions must be on the tape before any learner holds them
@@ -102,5 +104,4 @@ def recover(
             "This happens after a power failure, or if the directory was copied during the run. The run resumes from "
             f"step {step} without them."
         )
-    lost_until = max((merge.version.outer_step for merge in lost), default=0)
     return Recovery(protocol, merges, lost_until)

@@ -455,6 +455,7 @@ class RunCoordinator:
             workload=self.ledger.workload,
             trained_sample=self._overlap.snapshot(),
             global_step=self.outer_step,
+            lost_until=self._lost_until,
         )
 
     def save(self) -> None:

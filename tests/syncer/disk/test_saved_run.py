@@ -33,6 +33,11 @@ def test_merges_lost_in_a_restart_are_ignored() -> None:
     assert read.incarnation == 2
 
 
+def test_step_of_lost_merges_is_known_after_another_restart() -> None:
+    recovered = {"kind": "recovered", "incarnation": 2, "outer_step": 8, "fragments": [], "lost_until": 12}
+    assert history(recovered, {"kind": "start", "incarnation": 3}).lost_until == 12
+
+
 def test_learner_is_removed_after_leaving_permanently() -> None:
     away = {"kind": "leave", "learner_id": 0, "for_good": False}
     gone = {"kind": "leave", "learner_id": 0, "for_good": True}

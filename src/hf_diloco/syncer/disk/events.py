@@ -250,6 +250,7 @@ class Recovered(Event, kw_only=True, tag="recovered"):
     merges: int = 0  # replayed on top of the checkpoint
     merges_lost: int = 0
     tokens_lost: float = 0.0  # in those merges
+    lost_until: int = 0  # the step of the newest merge that this or an earlier recovery has lost
     ancestry: Ancestry | None = None  # None before release 0.5.0
 
 

@@ -106,6 +106,7 @@ class Facts:
     trained_sample: TrainedSample = field(default_factory=TrainedSample)
     workload: Workload | None = None  # None in a run that began before format 4
     global_step: int = 0  # the clock, which is ahead of ``outer_step`` if the last rounds had nothing to merge
+    lost_until: int = 0  # the step of the newest merge that a recovery has lost, which a learner may still hold
 
 
 def save_run(
@@ -273,6 +274,7 @@ class SavedRun:
             num_restarts=facts.num_restarts,
             is_running=facts.is_running,
             ancestry=facts.ancestry,
+            lost_until=facts.lost_until,
         )
         return history.read(self.later_events(tape))
 
@@ -384,6 +386,7 @@ class History:
     num_restarts: int = 0  # of the syncer, after it died
     is_running: bool = False  # the last syncer did not shut down
     ancestry: Ancestry = field(default_factory=Ancestry)
+    lost_until: int = 0  # see Facts
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -409,6 +412,7 @@ class History:
                 case events.Recovered():  # drop merges newer than the recovered versions
                     adopted = [fragment.adopted for fragment in event.fragments]
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
+                    self.lost_until = event.lost_until
                     if event.ancestry is not None:
                         self._adopt(event.ancestry)
                 case events.Finish():
