@@ -2,9 +2,9 @@
 
 import pytest
 
-from hf_diloco.core.data_records import DataSpec, StepData
+from hf_diloco.core.data_records import DataFault, DataSpec, StepData
 from hf_diloco.core.members import Member
-from hf_diloco.core.messages import DataRequest
+from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.ledger import DataLedger
 
@@ -60,3 +60,42 @@ def test_skipping_data_of_a_learner_that_joined_after_the_rollback_target():
     kept.merged(0, "b", 0, at_step=1, num_steps=1)
     assert list(kept.state.datasets["data"].trained) == [(0, 8)]
     assert kept.coverage()[0].num_skipped == 4
+
+
+def record_step(ledger, step, spans, *, held=()):
+    steps = (StepData(step, spans),)
+    ledger.record(0, DataReport(first_record=step - 1, steps=steps, held=held))
+
+
+def test_update_that_is_merged_after_its_process_was_replaced_counts():
+    spec = DataSpec("data", "random", 100, 4)
+    ledger = DataLedger(SyncerConfig(num_fragments=1))
+    ledger.join(0, "old", spec)
+    record_step(ledger, 1, ((0, 4),))
+    record_step(ledger, 2, ((4, 8),))
+    ledger.join(0, "new", spec)
+    ledger.merged(0, "old", 0, at_step=1, num_steps=1)
+    assert list(ledger.state.datasets["data"].trained) == [(0, 4)]
+
+
+def test_records_after_a_gap_are_replayed_on_a_checkpoint_from_after_the_join():
+    config = SyncerConfig(num_fragments=1)
+    saved = DataLedger(config)
+    saved.join(0, "a", DataSpec("data", "random", 100, 4))
+    ledger = DataLedger(config, saved.state)
+    record_step(ledger, 4, ((12, 16),), held=None)  # a restore has lost the first three
+    ledger.merged(0, "a", 0, at_step=4, num_steps=1)
+    assert list(ledger.state.datasets["data"].trained) == [(12, 16)]
+
+
+def test_last_suspects_are_tried_in_turn_and_only_after_the_other_steps_are_merged():
+    ledger = DataLedger(SyncerConfig(num_fragments=1))
+    ledger.join(0, "a", DataSpec("data", "random", 4, 1, num_epochs=1))
+    quarantine = ledger.state.datasets["data"].quarantine
+    for position in (1, 2, 3, 1):
+        quarantine.blame(DataFault("lost", ((position, position + 1),)), 0, 0, is_healthy=False)
+    record_step(ledger, 1, ((0, 1),))
+    request, members = DataRequest(number=1, first_record=1, held=(), num_wanted=1), {0: Member(0, "a", [])}
+    assert ledger.lease(0, request, members, 0.0).spans == ()
+    ledger.merged(0, "a", 0, at_step=1, num_steps=1)
+    assert ledger.lease(0, request, members, 0.0).spans == ((2, 3),)

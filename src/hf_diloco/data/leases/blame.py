@@ -97,6 +97,8 @@ class Blame:
         quarantine = self._datasets[reader.dataset].quarantine
         if reader.held.common(quarantine.withheld):
             return ()
+        if reader.unmerged and not reader.is_healthy:
+            is_last = False  # a failure before these steps are merged would lose them, and prove nothing
         for suspect in quarantine.suspects:
             is_ready = suspect.fault.is_shard or (reader.is_healthy and reader.num_records > suspect.trial_step)
             if (is_ready or is_last) and self._is_most_independent(learner_id, peers, suspect):

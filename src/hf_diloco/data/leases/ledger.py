@@ -38,7 +38,9 @@ class DataLedger:
         self._config = config
         self._datasets, self._readers = self.state.datasets, self.state.readers
         self._expired: set[int] = set()  # learners whose positions may be leased to others
-        self._returned: set[int] = set()  # learners that may still hold positions which others have been given
+        # Learners that may still hold positions which others have been given. Any reader of a saved state may be one.
+        self._returned = set(self._readers)
+        self._replaced: dict[int, Reader] = {}  # by learner, its previous process, whose last update may yet be merged
         self._maps = {name: _position_map(data) for name, data in self._datasets.items()}
         self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
@@ -61,6 +63,8 @@ class DataLedger:
         if reader is None or reader.incarnation != incarnation:
             if reader is not None and learner_id not in self._expired:
                 self.blame.on_lost(learner_id)
+            if reader is not None and reader.unmerged:
+                self._replaced[learner_id] = reader
             self.blame.forget_attempt(learner_id)
             self._rejected_until.pop(learner_id, None)
             merged_until = [0] * self._config.num_fragments
@@ -113,16 +117,19 @@ class DataLedger:
             last = reader.unmerged[-1].step
             for index in range(self._config.num_fragments):
                 self._advance(reader, index, last, 0)
-        self._resolve(learner_id)
+        self._resolve(learner_id, reader)
 
     def merged(self, learner_id: int, incarnation: str, fragment_index: int, at_step: int, num_steps: int) -> None:
         """Record that the ``num_steps`` inner steps up to ``at_step`` are durably merged in one fragment."""
         reader = self._readers.get(learner_id)
         if reader is not None and reader.incarnation == incarnation:
             self._advance(reader, fragment_index, at_step, num_steps)
-            self._resolve(learner_id)
+            self._resolve(learner_id, reader)
             if self._rejected_until.get(learner_id) == math.inf:
                 self._rejected_until[learner_id] = at_step
+        elif (old := self._replaced.get(learner_id)) and old.incarnation == incarnation and old.dataset in self._maps:
+            self._advance(old, fragment_index, at_step, num_steps)
+            self._resolve(learner_id, old)
 
     def rejected(self, learner_id: int) -> None:
         """Record a rejected update, so that the learner's unmerged steps are excluded from the reported progress."""
@@ -222,9 +229,8 @@ class DataLedger:
             reader.discarded_steps.add([(reader.merged_until[fragment_index] + 1, at_step - num_steps + 1)])
         reader.merged_until[fragment_index] = max(reader.merged_until[fragment_index], at_step)
 
-    def _resolve(self, learner_id: int) -> None:
+    def _resolve(self, learner_id: int, reader: Reader) -> None:
         """Finalize the steps that are no longer pending: mark their data as trained, or release it if discarded."""
-        reader = self._readers[learner_id]
         until = min(reader.merged_until)
         resolved = [step for step in reader.unmerged if step.step <= until]
         del reader.unmerged[: len(resolved)]

@@ -128,6 +128,9 @@ class Quarantine:
                 suspect.learner_ids = sorted({*suspect.learner_ids, learner_id})
                 suspect.num_failures += is_healthy
                 suspect.at_step = at_step
+                if not is_healthy:  # the next process tries the others first, which may show that it is healthy
+                    self.suspects.remove(suspect)
+                    self.suspects.append(suspect)
                 return suspect
         suspect = Suspect(fault, [learner_id], 1, at_step)
         if not fault.is_shard and (common := self.watched.common(fault.spans)):
