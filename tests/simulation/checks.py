@@ -77,10 +77,27 @@ class _FinishedRun:
     def _check_end(self) -> None:
         status, job = self._status, self._run.job
         expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
-        if job.num_epochs is None:
+        if job.num_epochs is None and not self._was_ended_by_its_users():
             expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
             reached = max(clock.global_step for clock in job.clocks)
             expect(reached >= job.num_steps, f"early end: no learner has passed step {reached}")
+
+    def _was_ended_by_its_users(self) -> bool:
+        """Return whether the user has stopped every learner that the run knew, and the summary admits the early end.
+
+        A run does not wait for a learner that has not joined since it began or was rolled back.
+        """
+        joined: set[int] = set()
+        for event in self._tape:
+            if isinstance(event, events.Join):
+                joined.add(event.learner_id)
+            elif isinstance(event, events.Recovered) and event.ancestry:
+                rollback = event.ancestry.last("rollback")
+                if rollback and rollback.incarnation == event.incarnation:
+                    joined.clear()
+        stopped = {script.learner_id for script in self._run.learners.values() if script.leaves}
+        is_hidden = "The run has finished" in self._summary and "ended before the last step" not in self._summary
+        return bool(joined) and joined <= stopped and not is_hidden
 
     def _check_models(self) -> None:
         expect(all(tensor.isfinite().all() for tensor in self._model.values()), "model: it is not finite")
@@ -210,7 +227,7 @@ class _FinishedRun:
             len(whole) <= coverage.num_trained + coverage.num_skipped + coverage.num_repeated,
             f"coverage: the model has {len(whole)} examples with repeats: {coverage}",
         )
-        if num_epochs is not None:
+        if num_epochs is not None and not self._was_ended_by_its_users():
             num_missing = num_epochs * self._world.scenario.num_examples - at_most
             num_missing -= self._num_excused_examples(coverage)
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")

@@ -133,7 +133,7 @@ def join(world: World, run: Run) -> None:
 
 
 def leave(world: World, run: Run) -> None:
-    if others := list(run.learners)[run.options["min_quorum"] :]:
+    if others := [one for one in list(run.learners)[run.options["min_quorum"] :] if one is not run.fresh_learner]:
         run.learners[_choose(world, others)].leaves = True
 
 
@@ -228,7 +228,7 @@ def lose_run(world: World, run: Run) -> None:
     newest = [path for script in run.learners.values() for path in script.checkpoints()[-1:]]
     world.only_copies = [(path / "marks").read_bytes() for path in newest]
     _expect(list(run.learners), LearnerRefusedError)
-    run.add_learner()
+    run.fresh_learner = run.add_learner()
     run.start()
 
 

@@ -77,6 +77,7 @@ class Run:
         self.disks = ROOT / name  # has a directory for the syncer, and one for each shard
         self.path = self.disks / "syncer"
         self.first_mark = 0  # earlier steps belong to a run that was lost
+        self.fresh_learner: Service | None = None  # after a lost run, the only one that is sure to be admitted
         self.faults: list[str] = []
         self.parent_tape: list[Event] = []  # of the run that this one was branched from
         self._port = 1000 * len(world.runs)
