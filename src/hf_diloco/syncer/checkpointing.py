@@ -60,7 +60,7 @@ class Checkpointer:
 
     def begin(self, *, is_for_mirror: bool = False) -> None:
         """Start a background checkpoint. One for the mirror also gets the fragments of the other shards."""
-        facts = self._facts()
+        facts = self._flushed_facts()
         self._coverage = facts.coverage
         self._is_for_mirror = is_for_mirror
         is_hourly = self._saver.is_hourly_due and (self._shards.all_serving or self._shards.checkpoint is None)
@@ -116,7 +116,7 @@ class Checkpointer:
 
     def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
         """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
-        facts = self._facts()
+        facts = self._flushed_facts()
         self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
 
     def published(self) -> PublishedTensors:
@@ -129,6 +129,11 @@ class Checkpointer:
             return load_tensors(fragment_path(self._shards.checkpoint, index))["published"]
 
         return PublishedTensors(self._state.layout, read)
+
+    def _flushed_facts(self) -> Facts:
+        """Return the metadata of a new checkpoint. A resume cannot replace the events that precede its tape offset."""
+        self._tape.flush()
+        return self._facts()
 
     def _record(self, path: Path, coverage: tuple[Coverage, ...], *, durable: bool) -> None:
         self._shards.checkpoint = path

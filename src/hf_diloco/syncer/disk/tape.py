@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import json
 import logging
@@ -122,6 +123,11 @@ class Tape:
                         error,
                     )
                 self.stopping.wait(_RETRY_SECONDS)
+
+    def flush(self) -> None:
+        """Sync the recorded events to disk, if possible. Unlike :meth:`record`, this does not wait for free space."""
+        with contextlib.suppress(OSError):
+            os.fdatasync(self._file.fileno())
 
     def warn(self, text: str, learner_ids: Sequence[int] = (), *, lost_shard: int | UnsetType = UNSET) -> None:
         """Log a warning and record it on the tape, so that `hf-diloco launch` shows it."""
