@@ -123,6 +123,25 @@ def test_quoted_messages_exist_in_source():
     assert [text for text, pattern in patterns.items() if not re.search(pattern, source_strings(), re.I)] == []
 
 
+@pytest.mark.parametrize(
+    "fragment",
+    [
+        "does not match the auth token: it is not this run's syncer",
+        "does not accept this learner's token. Each run has its own.",
+        "limited by the network: resume with a smaller --wire-format or a higher --sync-every",
+        "so the run gains less from its machines than it could",
+        "transfers take too long",
+        "Merges will be less frequent. Use --wire-format int4 to send less.",
+        "of the trained examples were also trained by another learner",
+        "read only by learner",
+        "because learners overlap",
+    ],
+)
+def test_common_problems_are_shown_with_their_messages(fragment):
+    assert fragment in source_strings()
+    assert fragment in " ".join((ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8").split())
+
+
 def retired_words(text: str) -> list[str]:
     """Return the discouraged words (see ``RETIRED``) in a text, ignoring code and fault names such as ``kill:door``."""
     prose = re.sub(r"```.*?```|``.*?``|`[^`]*`|\w+:\w+", "", text, flags=re.DOTALL)

@@ -1,22 +1,18 @@
-"""Tests that run the code snippets from the README, the quickstart and the Accelerate page verbatim."""
+"""Tests that run the code snippets from the README and the Accelerate page verbatim."""
 
 import json
 import re
-import shlex
 import sys
-from pathlib import Path
 
 import pytest
-import torch
 from children import Process
 from distributed.processes import Run
-from safetensors.torch import load_file
+from documented import assert_same_weights, first_block, run
 
 from hf_diloco.processes.target import NOT_ATTACHABLE, RUNNER
 
 pytestmark = [pytest.mark.examples, pytest.mark.long]
 
-ROOT = Path(__file__).parents[2]
 NUM_EXAMPLES, NUM_EPOCHS = 64, 3
 SETUP = f"""
 import json, os, pathlib, torch
@@ -48,31 +44,6 @@ result = pathlib.Path("result-" + os.environ["HF_DILOCO_LEARNER_ID"])
 model.save_pretrained(result)
 (result / "seen.json").write_text(json.dumps(seen))
 """
-
-
-def first_block(page, containing):
-    blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / page).read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    return next(block for block in blocks if containing in block)
-
-
-def run(command, directory, environment=None, *, forks=False):
-    words = [sys.executable, "-m", "hf_diloco.cli.main", *shlex.split(command)[1:]]
-    process = Process(words, directory / "launch.log", environment, directory=directory, forks=forks)
-    assert process.wait(800) == 0, process.tail()
-
-
-def assert_same_weights(first, second):
-    torch.testing.assert_close(*(load_file(path / "model.safetensors") for path in (first, second)), rtol=0, atol=0)
-
-
-def test_quickstart_trains_a_classifier(tmp_path, monkeypatch, hub_environment):
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    run(first_block("docs/quickstart.md", "hf-diloco launch"), tmp_path, hub_environment)
-    monkeypatch.chdir(tmp_path)
-    names = {}
-    exec(first_block("docs/quickstart.md", "pipeline("), names)
-    assert [prediction["label"] for prediction in names["predictions"]] == ["code", "comment"]
-    assert_same_weights(tmp_path / "runs/classifier", tmp_path / "runs/quickstart/model")
 
 
 def write_script(directory, setup, snippet, *, keeps=" +"):
