@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
-SUITES := direct old-tapes reverts scripts frameworks benchmarks gpu emulated installs slurm kubernetes ray
+SUITES := direct old-tapes reverts tutorials scripts frameworks benchmarks gpu emulated installs slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -56,6 +56,9 @@ suite-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; ne
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py
+
+suite-tutorials: $(STAMP)  ## follow the tutorials through a kill, a resume and a run on two hosts; needs a Hub model
+	$(RUN) pytest tests/examples/check_tutorials.py
 
 suite-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'

@@ -14,9 +14,10 @@ from datasets import Dataset
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments, set_seed
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+NUM_EXAMPLES = 800
 
 
-def load_lines(num_examples: int) -> Dataset:
+def load_lines(num_examples: int = NUM_EXAMPLES) -> Dataset:
     lines = []
     for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
         lines += [line.strip() for line in path.read_text(encoding="utf-8").splitlines()]
@@ -36,7 +37,7 @@ def load_lines(num_examples: int) -> Dataset:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--epochs", type=int, default=1)
-    parser.add_argument("--num_examples", type=int, default=800)
+    parser.add_argument("--num_examples", type=int, default=NUM_EXAMPLES)
     parser.add_argument("--output_dir", default="runs/classifier")
     options = parser.parse_args()
     print("pid", os.getpid(), flush=True)  # docs/quickstart.md uses it to kill a learner

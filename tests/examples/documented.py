@@ -41,3 +41,13 @@ def run(command, directory, environment=None, *, forks=False):
 
 def assert_same_weights(first, second):
     torch.testing.assert_close(*(load_file(path / "model.safetensors") for path in (first, second)), rtol=0, atol=0)
+
+
+def assert_shown(page, containing, output):
+    """Check that the program has printed each line of a block, with any numbers, paths and addresses."""
+
+    def general(text):
+        return re.sub(r"\S*[\d/]\S*", "_", text)
+
+    printed = general(output).splitlines()
+    assert [line for line in general(first_block(page, containing)).splitlines() if line not in printed] == [], output

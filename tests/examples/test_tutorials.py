@@ -1,138 +1,18 @@
-"""Tests that follow the tutorials and the guide to DDP jobs, with the commands on those pages and less data."""
-
-import json
-import re
-import shutil
-import signal
-import subprocess
+"""Follows the quickstart with less data and without its kill. check_tutorials.py has the longer parts."""
 
 import pytest
-from children import wait_until
-from documented import ROOT, assert_same_weights, first_block, first_command, run, start
-from tokenizers import ByteLevelBPETokenizer
-from transformers import PreTrainedTokenizerFast
+from documented import ROOT, assert_same_weights, first_block, first_command, run
 
 pytestmark = [pytest.mark.examples, pytest.mark.long]
 
-QUICKSTART, PRETRAINING = "docs/quickstart.md", "docs/pretraining.md"
-PATIENT = "--heartbeat-timeout-seconds 120"  # a busy machine must not disconnect a learner
-DIRECT = {"HF_DILOCO_TRANSPORT": "direct"}  # starts no further interpreters
-SMALL = "--tokenizer_name tokenizer --hidden_size 32 --num_layers 1 --block_size 16 --disable_tqdm true"
+QUICKSTART = "docs/quickstart.md"
 
 
-@pytest.fixture
-def clone(tmp_path, monkeypatch):
-    """The working directory, which has the examples of the repository."""
+def test_quickstart_trains_a_classifier(tmp_path, monkeypatch, hub_environment):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
+    run(first_command(QUICKSTART, "hf-diloco launch") + " --num_examples 800", tmp_path, hub_environment)
     monkeypatch.chdir(tmp_path)
-    return tmp_path
-
-
-@pytest.fixture
-def corpus(clone):
-    """Write the tutorial's corpus, and a tokenizer that is much smaller than GPT-2's."""
-    run(first_command(PRETRAINING, "make_corpus.py") + " --num_files 40", clone)
-    bpe = ByteLevelBPETokenizer()
-    bpe.train([str(clone / "corpus/train/000.jsonl")], vocab_size=300, special_tokens=["</s>"], show_progress=False)
-    PreTrainedTokenizerFast(tokenizer_object=bpe._tokenizer, eos_token="</s>").save_pretrained(clone / "tokenizer")
-
-
-def status_of(run_dir):
-    path = run_dir / "status.json"
-    return json.loads(path.read_text()) if path.exists() else {}
-
-
-def wait_for_merges(launch, run_dir):
-    """Wait until steps of both learners have been merged."""
-
-    def has_merges():
-        return sum(row["tokens_merged"] > 0 for row in status_of(run_dir).get("learners", [])) == 2
-
-    wait_until(lambda: has_merges() or not launch.running(), "merges of both learners", 800)
-    assert launch.running(), launch.tail()
-
-
-def assert_shown(page, containing, output):
-    """Check that the program has printed each line of a block, with any numbers, paths and addresses."""
-
-    def general(text):
-        return re.sub(r"\S*[\d/]\S*", "_", text)
-
-    printed = general(output).splitlines()
-    assert [line for line in general(first_block(page, containing)).splitlines() if line not in printed] == [], output
-
-
-def test_quickstart_survives_a_kill_and_trains_a_classifier(clone, hub_environment):
-    command = first_command(QUICKSTART, "hf-diloco launch").replace("launch", f"launch {PATIENT}")
-    launch = start(f"{command} --num_examples 800", clone, "launch.log", hub_environment)
-    run_dir = clone / "runs/quickstart"
-    try:
-        wait_for_merges(launch, run_dir)
-        subprocess.run(["bash", "-c", first_command(QUICKSTART, "kill -9")], check=True)
-        assert "learner 0: " in run(first_command(QUICKSTART, "hf-diloco status"), clone)
-        assert launch.wait(800) == 0, launch.tail()
-    finally:
-        launch.kill()
-    for containing in ("Starting the syncer", "Learner 1 failed", "The run has finished"):
-        assert_shown(QUICKSTART, containing, launch.log.read_text())
-    assert [dataset["num_trained"] for dataset in status_of(run_dir)["coverage"]] == [800]
     names = {}
     exec(first_block(QUICKSTART, "pipeline("), names)
     assert [prediction["label"] for prediction in names["predictions"]] == ["code", "comment"]
-    assert_same_weights(clone / "runs/classifier", run_dir / "model")
-    run(first_command(QUICKSTART, "hf-diloco report"), clone)
-    assert "learner 1 died" in (run_dir / "report.html").read_text()
-
-
-def test_pretraining_stops_and_resumes(clone, corpus):
-    def launch_command(containing, max_steps):
-        command = first_command(PRETRAINING, containing).replace("launch", f"launch {PATIENT}")
-        return f"{command} {SMALL} --max_steps {max_steps}"
-
-    run_dir = clone / "runs/pretrain"
-    launch = start(launch_command("hf-diloco launch", 1_000_000), clone, "launch.log", DIRECT, forks=True)
-    try:
-        wait_for_merges(launch, run_dir)
-        launch.signal(signal.SIGINT)
-        assert launch.wait() == 1, launch.tail()
-    finally:
-        launch.kill()
-    assert_shown(PRETRAINING, "Stopping the learners", launch.log.read_text())
-    stopped = status_of(run_dir)
-
-    # The first part was endless, so that it could not finish before the interrupt.
-    total_steps = stopped["outer_step"] + 60
-    command = launch_command("--resume", total_steps).replace("launch", f"launch --total-steps {total_steps}")
-    assert_shown(PRETRAINING, "The run has finished", run(command, clone, DIRECT, forks=True))
-    assert status_of(run_dir)["coverage"][0]["num_trained"] > stopped["coverage"][0]["num_trained"] > 0
-    names = {}
-    exec(first_block(PRETRAINING, "generate("), names)
-    assert names["text"].startswith("import ")
-    assert names["output"].shape[1] > names["inputs"]["input_ids"].shape[1]
-
-
-@pytest.mark.parametrize("page", [PRETRAINING, "docs/from-ddp.md"])
-def test_two_hosts_train_one_model(clone, corpus, page):
-    shutil.copy(ROOT / "examples/pretrain_stream.py", clone / "train.py")
-    command = first_command(page, "hf-diloco syncer").replace("0.0.0.0:29600", "127.0.0.1:0")
-    run_dir = clone / re.search(r"--run-dir (\S+)", command)[1]
-    processes = [start(f"{command} {PATIENT}", clone, "syncer.log", DIRECT)]
-    try:
-        address = wait_until(lambda: status_of(run_dir).get("address"), "the syncer")
-        for name in ("first", "second"):
-            host = clone / name
-            host.mkdir()
-            shutil.copy(run_dir / "token", host)
-            for needed in ("examples", "train.py", "corpus", "tokenizer"):
-                (host / needed).symlink_to(clone / needed)
-            command = first_command(page, "hf-diloco join").replace("HOST:29600", address)
-            command += f" --dataset_name corpus {SMALL} --max_steps 50"
-            processes.append(start(command, host, "join.log", DIRECT, forks=True))
-        for process in processes:
-            assert process.wait() == 0, process.tail()
-    finally:
-        for process in processes:
-            process.kill()
-    assert [dataset["learner_ids"] for dataset in status_of(run_dir)["coverage"]] == [[0, 1]]
-    for name in ("first", "second"):
-        assert_same_weights(clone / name / "pretrain-stream", run_dir / "model")
+    assert_same_weights(tmp_path / "runs/classifier", tmp_path / "runs/quickstart/model")
