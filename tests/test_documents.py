@@ -52,7 +52,10 @@ def source_strings() -> str:
 @functools.cache
 def options() -> dict[str, dict]:
     commands = typer.main.get_command(make_app()).commands
-    return {name: {flag: param for param in one.params for flag in param.opts} for name, one in commands.items()}
+    return {
+        name: {flag: param for param in one.params for flag in (*param.opts, *param.secondary_opts)}
+        for name, one in commands.items()
+    }
 
 
 def test_documentation_links_are_valid():
@@ -87,8 +90,10 @@ def test_documented_python_names_resolve():
 
 def test_documented_flags_exist():
     known = {flag for flags in options().values() for flag in flags}
-    for script in ROOT.glob("benchmarks/*/*.py"):
+    for script in (*ROOT.glob("benchmarks/*/*.py"), ROOT / "examples/quickstart.py"):
         known.update(re.findall(r'"(--[\w-]+)"', script.read_text(encoding="utf-8")))
+    pretraining = (ROOT / "examples/pretrain_stream.py").read_text(encoding="utf-8")
+    known.update(f"--{name}" for name in re.findall(r"(\w+): .* = field\(", pretraining))
     assert [(page.name, flag) for page, flag in found(r"`(--[\w-]+)") if flag not in known] == []
 
 

@@ -15,6 +15,8 @@ from documented import ROOT, assert_same_weights, assert_shown, first_block, fir
 from tokenizers import ByteLevelBPETokenizer
 from transformers import PreTrainedTokenizerFast
 
+pytestmark = pytest.mark.examples
+
 QUICKSTART, PRETRAINING = "docs/quickstart.md", "docs/pretraining.md"
 PATIENT = "--heartbeat-timeout-seconds 120"  # a busy machine must not disconnect a learner
 DIRECT = {"HF_DILOCO_TRANSPORT": "direct"}  # starts no further interpreters
