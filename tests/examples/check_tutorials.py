@@ -116,7 +116,7 @@ def test_two_hosts_train_one_model(clone, corpus, page):
             shutil.copy(run_dir / "token", host)
             for needed in ("examples", "train.py", "corpus", "tokenizer"):
                 (host / needed).symlink_to(clone / needed)
-            command = first_command(page, "hf-diloco join").replace("HOST:29600", address)
+            command = first_command(page, "hf-diloco join HOST").replace("HOST:29600", address)
             command += f" --dataset_name corpus {SMALL} --max_steps 50"
             processes.append(start(command, host, "join.log", DIRECT, forks=True))
         for process in processes:
