@@ -52,7 +52,10 @@ def source_strings() -> str:
 @functools.cache
 def options() -> dict[str, dict]:
     commands = typer.main.get_command(make_app()).commands
-    return {name: {flag: param for param in one.params for flag in param.opts} for name, one in commands.items()}
+    return {
+        name: {flag: param for param in one.params for flag in (*param.opts, *param.secondary_opts)}
+        for name, one in commands.items()
+    }
 
 
 def test_documentation_links_are_valid():
@@ -87,8 +90,10 @@ def test_documented_python_names_resolve():
 
 def test_documented_flags_exist():
     known = {flag for flags in options().values() for flag in flags}
-    for script in ROOT.glob("benchmarks/*/*.py"):
+    for script in (*ROOT.glob("benchmarks/*/*.py"), ROOT / "examples/quickstart.py"):
         known.update(re.findall(r'"(--[\w-]+)"', script.read_text(encoding="utf-8")))
+    pretraining = (ROOT / "examples/pretrain_stream.py").read_text(encoding="utf-8")
+    known.update(f"--{name}" for name in re.findall(r"(\w+): .* = field\(", pretraining))
     assert [(page.name, flag) for page, flag in found(r"`(--[\w-]+)") if flag not in known] == []
 
 
@@ -121,6 +126,25 @@ def test_quoted_messages_exist_in_source():
     assert messages
     patterns = {message: ".+".join(map(re.escape, message.split("..."))) for message in messages}
     assert [text for text, pattern in patterns.items() if not re.search(pattern, source_strings(), re.I)] == []
+
+
+@pytest.mark.parametrize(
+    "fragment",
+    [
+        "does not match the auth token: it is not this run's syncer",
+        "does not accept this learner's token. Each run has its own.",
+        "limited by the network: resume with a smaller --wire-format or a higher --sync-every",
+        "so the run gains less from its machines than it could",
+        "transfers take too long",
+        "Merges will be less frequent. Use --wire-format int4 to send less.",
+        "of the trained examples were also trained by another learner",
+        "read only by learner",
+        "because learners overlap",
+    ],
+)
+def test_common_problems_are_shown_with_their_messages(fragment):
+    assert fragment in source_strings()
+    assert fragment in " ".join((ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8").split())
 
 
 def retired_words(text: str) -> list[str]:
