@@ -4,6 +4,7 @@ import math
 
 import pytest
 from benchmark_runs import BENCHMARKS, figures, run_benchmark
+from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
@@ -121,6 +122,20 @@ def test_race_benchmark_runs(tmp_path):
         loss, seconds, megabytes = figures(output, f"system='{system}'.*: loss # after # s, # MB")
         assert loss < UNTRAINED_LOSS
         assert min(seconds, megabytes) > 0
+
+
+def test_rehearsal_runs(tmp_path):
+    model = tmp_path / "model"
+    tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    tokenizer.save_pretrained(model)
+    config = LlamaConfig(
+        vocab_size=len(tokenizer), hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2
+    )
+    LlamaForCausalLM(config).save_pretrained(model)
+    command = f"rehearsal.py rehearsal --model {model} --time-scale 0.1 --steps 100"
+    output = run_benchmark(command, tmp_path, may_miss_target=True)
+    assert figures(output, "merged apart from those: # %")[0] > 80
+    assert max(figures(output, "held-out loss: #, against #")) < math.log(len(tokenizer))
 
 
 def test_long_join_downloads_each_fragment_once(tmp_path):

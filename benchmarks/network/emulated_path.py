@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-NEAR = "10.91.0.1"  # the address of the device "near", in the current namespace
-FAR = "10.91.0.2"  # of the device "far"
+NEAR = "10.91.0.1"  # the address of the current namespace, once path 0 exists
 
 
 @dataclass(frozen=True)
@@ -24,31 +23,44 @@ class Link:
     round_trip_ms: float
     loss_percent: float = 0.0
     congestion_control: str | None = None  # default: the system's
+    upload_mbps: float | None = None  # from the far namespace, if it differs from `mbps`
+
+
+def far_address(index: int) -> str:
+    """Return the address of the namespace at the end of a path."""
+    return f"10.91.{index}.2"
 
 
 @contextlib.contextmanager
-def emulated_path(link: Link | None, directory: Path) -> Iterator[str]:
-    """Create the path, and yield the name of the far namespace. Without a link, the path is an unlimited veth pair."""
-    namespace = f"hfd-far-{os.getpid()}"
+def emulated_path(link: Link | None, directory: Path, index: int = 0) -> Iterator[str]:
+    """Create a path from the device "near<index>" to the device "far" of a new namespace, and yield that one's name.
+
+    Without a link, the path is an unlimited veth pair. Far namespaces reach each other through the current one.
+    """
+    namespace, near = f"hfd-far-{os.getpid()}-{index}", f"near{index}"
     with contextlib.ExitStack() as stack:
         _run("ip", "netns", "add", namespace)
         stack.callback(_run, "ip", "netns", "delete", namespace)
         if link is None:
-            _run("ip", "link", "add", "near", "type", "veth", "peer", "name", "far", "netns", namespace)
-            stack.callback(_run, "ip", "link", "delete", "near")
+            _run("ip", "link", "add", near, "type", "veth", "peer", "name", "far", "netns", namespace)
+            stack.callback(_run, "ip", "link", "delete", near)
         else:
-            program = directory / "long_path"
+            program = directory / f"long_path{index}"
             _run("gcc", "-O2", "-pthread", Path(__file__).with_name("long_path.c"), "-o", program)
-            limits = round(link.mbps * 1e6), round(link.round_trip_ms * 500), link.loss_percent / 100
-            command = [program, namespace, *map(str, limits)]
+            rates = round((link.upload_mbps or link.mbps) * 1e6), round(link.mbps * 1e6)
+            limits = *rates, round(link.round_trip_ms * 500), link.loss_percent / 100
+            command = [program, near, namespace, *map(str, limits)]
             forwarder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             forwarder.stdout.readline()
-        for ip, device, address in ((["ip"], "near", NEAR), (["ip", "-n", namespace], "far", FAR)):
+        ends = (["ip"], near, f"10.91.{index}.1"), (["ip", "-n", namespace], "far", far_address(index))
+        for ip, device, address in ends:
             _run(*ip, "link", "set", "lo", "up")
             _run(*ip, "address", "add", f"{address}/24", "dev", device)
             _run(*ip, "link", "set", device, "mtu", "9000", "txqueuelen", "5000", "up")
             if link and link.congestion_control:
-                _run(*ip, "route", "replace", "10.91.0.0/24", "dev", device, "congctl", link.congestion_control)
+                _run(*ip, "route", "replace", f"10.91.{index}.0/24", "dev", device, "congctl", link.congestion_control)
+        _run("ip", "-n", namespace, "route", "add", "10.91.0.0/16", "via", f"10.91.{index}.1")
+        Path(f"/proc/sys/net/ipv4/conf/{near}/forwarding").write_text("1")
         yield namespace
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 import race_train
 import torch
-from emulated_path import FAR, NEAR, Link, emulated_path
+from emulated_path import NEAR, Link, emulated_path, far_address
 
 PORT = 29500
 PREEMPTED_AT_SECONDS = DOWN_SECONDS = 10.0
@@ -73,7 +73,7 @@ class Machines:
         script = [race_train.__file__, entry.system, json.dumps(entry.settings), "--machine", machine]
         script += ["--steps", entry.steps, "--seed", entry.seed]
         script += ["--slow"] if machine == 0 and SCENARIOS[entry.scenario].has_faults else []
-        variables: dict[str, object] = {"GLOO_SOCKET_IFNAME": ("near", "far")[machine]}
+        variables: dict[str, object] = {"GLOO_SOCKET_IFNAME": ("near0", "far")[machine]}
         if entry.system == "hf-diloco":
             command = [*_CLI, "join", f"{NEAR}:{PORT}", "--token-file", "run/token", "--learner-id", machine]
             command += ["--max-restarts", 0]  # a standby process would import torch on the two cores that train
@@ -86,7 +86,7 @@ class Machines:
             variables |= {"LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
         enter = ["ip", "netns", "exec", self._namespace] if machine else []
         # torchft announces the host name, so that name has to be the machine's address.
-        enter += ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', (NEAR, FAR)[machine]]
+        enter += ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', (NEAR, far_address(0))[machine]]
         self._start(machine, [*enter, *command, *script], **variables)
 
     def _start(self, name: int | str, command: list[Any], **variables: object) -> None:
@@ -166,5 +166,5 @@ def run(entry: Entry, peer_python: Path | None) -> tuple[list[tuple[float, float
             machines.start(0)
             machines.start(1)
             _wait_for_end(machines, directory, scenario.has_faults)
-            counters = psutil.net_io_counters(pernic=True, nowrap=False)["near"]
+            counters = psutil.net_io_counters(pernic=True, nowrap=False)["near0"]
         return list(_evaluate(directory)), counters.bytes_sent + counters.bytes_recv

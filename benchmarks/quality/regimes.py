@@ -102,17 +102,17 @@ def tables(results: Results) -> dict[str, str]:
     return {name: markdown(of_table) for name, of_table in rows.items()}
 
 
-def run_missing(results: Results, pattern: str, seeds: list[int]) -> None:
-    """Run the missing experiments whose name matches ``pattern``."""
+def run_missing(results: Results, pattern: str, seeds: list[int], lr: float | None = None) -> None:
+    """Run the missing experiments whose name matches ``pattern``, at ``lr`` if it is given."""
     setups = [setup for rows in COMPARISONS.values() for pair in rows.values() for setup in pair]
     setups = [setup for setup in [*setups, *ABSENCES.values()] if re.search(pattern, setup.name)]
     if not setups:
         raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {FOUR.name!r}.")
-    while SUBWORD_BASELINE in setups and (rates := results.untried_rates(SUBWORD_BASELINE)):
+    while not lr and SUBWORD_BASELINE in setups and (rates := results.untried_rates(SUBWORD_BASELINE)):
         results.measure(SUBWORD_BASELINE, rates[0], 0)
     for seed in seeds:
         for setup in setups:
-            results.measure(setup, learning_rate(results, setup), seed)
+            results.measure(setup, lr or learning_rate(results, setup), seed)
 
 
 def main() -> None:
@@ -121,6 +121,7 @@ def main() -> None:
         "--only", default="^(?!subword)", metavar="REGEX", help="the setups to run (default: all but `subword`)"
     )
     parser.add_argument("--seeds", nargs="+", type=int, default=[3, 4, 5])
+    parser.add_argument("--lr", type=float, help="use this learning rate instead of searching")
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--report", action="store_true", help="do not train")
     parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")
@@ -130,7 +131,7 @@ def main() -> None:
         os.environ.setdefault("HF_DILOCO_KERNELS", "always")  # these runs have enough merges to repay the compilation
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
-        run_missing(results, options.only, options.seeds)
+        run_missing(results, options.only, options.seeds, options.lr)
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
     if options.docs:
