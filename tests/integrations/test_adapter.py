@@ -1,6 +1,7 @@
 """Tests for the Trainer adapter: method overrides, global model evaluation and early validation."""
 
 import copy
+import gc
 import inspect
 
 import peft
@@ -36,6 +37,12 @@ def test_nested_overrides_can_be_removed_in_any_order(on_class):
     assert greeter.greet(name="a") == "a?"
     second.remove()
     assert greeter.greet("a") == "a"
+
+
+def test_overridden_method_works_on_a_trainer_without_a_name(tmp_path):
+    evaluate = make_trainer(tmp_path, DiLoCoCallback(plugin())).evaluate
+    gc.collect()
+    assert evaluate(make_data())["eval_loss"] > 0
 
 
 def test_logging_summary_metrics_does_not_end_training(tmp_path, scripted):

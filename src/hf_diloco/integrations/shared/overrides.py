@@ -16,8 +16,9 @@ from hf_diloco.libraries import private_names
 class Override:
     """Patches a method so that ``target.<name>(...)`` calls ``wrapper(original, ...)`` until the patch is removed.
 
-    Only weak references to ``target`` and ``wrapper.__self__`` are kept, so that a Trainer can be garbage collected,
-    which disconnects its learner. If ``wrapper.__self__`` has been collected, the original method is called directly.
+    Like a bound method, the patch keeps ``target`` alive, so ``Trainer(...).evaluate()`` works. Nothing else does, so
+    the garbage collector still frees an unused Trainer, which disconnects its learner. The reference to
+    ``wrapper.__self__`` is weak. If that object has been collected, the original method is called directly.
 
     Args:
         target: A module, an instance, or a class to override the method for all its instances.
@@ -42,8 +43,7 @@ class Override:
         else:
 
             def method(*args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
-                instance = self._target()
-                original = self._previous or getattr(type(instance), name).__get__(instance)
+                original = self._previous or getattr(type(target), name).__get__(target)
                 return self._call(original, *args, **kwargs)
 
             vars(method).update(__signature__=inspect.signature(current))
