@@ -34,11 +34,11 @@ def published_address() -> Address | None:
     except FileNotFoundError:  # the syncer has not published it yet
         pass
     except ConfigError:
-        _warn("it does not contain HOST:PORT")
+        _warn(url, "it does not contain HOST:PORT")
     except ImportError as error:  # names the package to install
-        _warn(str(error))
+        _warn(url, str(error))
     except Exception as error:  # each store has its own exceptions, whose messages may quote a signed URL
-        _warn(type(error).__name__)
+        _warn(url, type(error).__name__)
     return None
 
 
@@ -54,5 +54,6 @@ def at_current_address(host: str, port: int, request: Callable[[str, int], T]) -
 
 
 @functools.cache  # the file is read after every failed connection
-def _warn(reason: str) -> None:
+def _warn(url: str, reason: str) -> None:
+    """Log once for each file and reason. The URL is left out, because it may be signed."""
     logger.warning("Cannot read the syncer's address from %s: %s", ADDRESS_FILE_VARIABLE, reason)
