@@ -211,6 +211,23 @@ def test_mixture_keeps_its_weights(is_packed):
     assert share == pytest.approx(0.6 / 1.4 if is_packed else 0.2, abs=0.01)
 
 
+@pytest.mark.parametrize("shuffles_first", [False, True])
+def test_rows_in_shuffle_buffers_do_not_count_against_a_weight(shuffles_first):
+    def long_file(files):
+        yield from ({"id": number} for number in range(1000, 3000))
+
+    def shuffle(stream):
+        return stream.shuffle(seed=0, buffer_size=400)
+
+    def preprocess(stream):
+        return stream.map(lambda batch: batch, batched=True, batch_size=10)
+
+    stream = datasets.interleave_datasets([generated(), generated(long_file, [0])], [0.3, 0.7], seed=0)
+    source = describe(preprocess(shuffle(stream)) if shuffles_first else shuffle(preprocess(stream)))
+    read = islice(batches(open_reader(source), whole_shards(source, 0), whole_shards(source, 1)), 40)
+    assert sum(number >= 1000 for batch in read for number in batch.inputs) / 400 == pytest.approx(0.7, abs=0.02)
+
+
 def test_keys_survive_moving_removing_and_adding_files(tmp_path):
     before = describe(load(write(tmp_path / "here"))).split.components[0].shards
     after = describe(load(write(tmp_path / "there", range(1, 9))).shuffle(seed=3)).split.components[0].shards

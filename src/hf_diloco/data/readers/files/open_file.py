@@ -97,7 +97,7 @@ class OpenFile:
         self._randomness = PrivateRandomness(self._seed)
         self._examples = self._stream.examples(self._shard, self._seed, self._tally)
         self._offset = 0  # of the next example
-        self._num_rows_counted = 0
+        self._num_rows_counted = 0.0
 
     def _read_chunk(self) -> None:
         """Read a few examples. In a mixture, read until more rows are consumed, to learn how many an example takes."""
@@ -105,13 +105,13 @@ class OpenFile:
         chunk: list[tuple[int, Any]] = []
         try:
             while self._unread and not self._has_ended:
-                num_rows = self._tally.num_rows
+                num_consumed, num_rows = self._tally.mixture.num_rows, self._tally.num_mixed_rows
                 self._read_one(chunk)
-                if len(chunk) >= _CHUNK_SIZE and (self._tally.num_rows > num_rows or not num_rows):
+                if len(chunk) >= _CHUNK_SIZE and (self._tally.mixture.num_rows > num_consumed or not num_consumed):
                     break
         finally:
             # The rows that the last call consumed belong to the next chunk, unless there is none.
-            num_rows = self._tally.num_rows if self._has_ended else num_rows
+            num_rows = self._tally.num_mixed_rows if self._has_ended else num_rows
             share = (num_rows - self._num_rows_counted) / max(self._offset - first_offset, 1)
             self._num_rows_counted = num_rows
             self._ready.extend(Example(offset, value, share) for offset, value in chunk)

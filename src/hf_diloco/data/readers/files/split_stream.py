@@ -23,7 +23,14 @@ from hf_diloco.core.data_records import MAX_COMPONENTS
 from hf_diloco.data.readers.files.names import KEY_VERSION, former_keys_of, keys_of, name_of
 from hf_diloco.data.readers.files.parquet import read_on_demand
 from hf_diloco.data.readers.files.storage import is_reachable
-from hf_diloco.data.readers.files.stream_stages import CountedRows, GuardedDecoding, GuardedMap, Tally, decode_each
+from hf_diloco.data.readers.files.stream_stages import (
+    CountedRows,
+    GuardedDecoding,
+    GuardedMap,
+    RowMeter,
+    Tally,
+    decode_each,
+)
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
 
@@ -241,10 +248,12 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally, *, is_legacy: bool = F
     pipeline = _own_reader(shard)
     if not is_legacy:
         read_on_demand(pipeline)
+    is_mixed = False
     for depth, original in enumerate(shard.stages):
         kind = type(original).__name__
-        if kind in _MIXTURES:
-            pipeline = CountedRows(pipeline, tally)
+        if kind in _MIXTURES:  # its weights apply to the rows at this place
+            pipeline = CountedRows(pipeline, tally, tally.mixture)
+            is_mixed = True
             continue
         stage = copy(original)
         stage.ex_iterable, stage._state_dict = pipeline, None
@@ -253,12 +262,21 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally, *, is_legacy: bool = F
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
             stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
+            stage = _with_counted_buffer(stage, tally) if is_mixed else stage
         if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
             stage = GuardedMap(stage, tally)
         elif kind == "FormattedExamplesIterable" and _decodes(stage) and not is_legacy:
             stage = GuardedDecoding(stage, tally)
         pipeline = stage
     return pipeline
+
+
+def _with_counted_buffer(shuffle: Any, tally: Tally) -> CountedRows:
+    """Count the input and output of a shuffle. A source with many open files would otherwise get too few examples."""
+    before, after = RowMeter(), RowMeter()
+    tally.shuffles.append((before, after))
+    shuffle.ex_iterable = CountedRows(shuffle.ex_iterable, tally, before)
+    return CountedRows(shuffle, tally, after)
 
 
 def _first_rows(shard: StreamFile, count: int) -> list[bytes] | None:

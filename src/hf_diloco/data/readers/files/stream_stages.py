@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
@@ -19,14 +20,28 @@ _MAX_CONSECUTIVE_ERRORS = 32  # more than this suggests a bad file or a bad scri
 
 
 @dataclass
+class RowMeter:
+    """Counts the rows that have passed one place in a pipeline."""
+
+    num_rows: int = 0
+
+
+@dataclass
 class Tally:
     """What the stages of one pipeline have observed so far."""
 
-    num_rows: int = 0  # that have entered the mixture
+    mixture: RowMeter = field(default_factory=RowMeter)
+    shuffles: list[tuple[RowMeter, RowMeter]] = field(default_factory=list)  # the input and output of later ones
     # The rest is since the last count.
     tried: Counter[object] = field(default_factory=Counter)  # the rows that each guarded stage has received
     num_bad: int = 0
     error: str = ""  # of the first bad row
+
+    @property
+    def num_mixed_rows(self) -> float:
+        """The rows that have entered the mixture, without those that still wait in a shuffle buffer."""
+        shares = (after.num_rows / max(before.num_rows, 1) for before, after in self.shuffles)
+        return self.mixture.num_rows * math.prod(shares)
 
     @property
     def num_tried(self) -> int:
@@ -103,7 +118,11 @@ class _Stage(_BaseExamplesIterable):  # type: ignore[misc]
 
 
 class CountedRows(_Stage):
-    """Takes the place of ``interleave_datasets``, and counts the rows to which the weights of the mixture apply."""
+    """Passes on the rows of a stage, and counts them."""
+
+    def __init__(self, ex_iterable: Any, tally: Tally, meter: RowMeter) -> None:
+        super().__init__(ex_iterable, tally)
+        self._meter = meter
 
     @property
     def iter_arrow(self) -> Callable[[], Iterator[Any]] | None:
@@ -112,12 +131,12 @@ class CountedRows(_Stage):
 
     def __iter__(self) -> Iterator[Any]:
         for row in self.ex_iterable:
-            self._tally.num_rows += 1
+            self._meter.num_rows += 1
             yield row
 
     def _iter_arrow(self) -> Iterator[Any]:
         for key, table in self.ex_iterable.iter_arrow():
-            self._tally.num_rows += len(table)
+            self._meter.num_rows += len(table)
             yield key, table
 
 
