@@ -58,6 +58,20 @@ def test_grace_window_is_capped():
     assert syncer.rounds.open_rounds[0].grace_seconds == 2.5
 
 
+@pytest.mark.parametrize(("limit", "closes_at"), [(None, 7.0), (6.0, 6.0)])
+def test_grace_window_lasts_while_earlier_updates_arrive(limit, closes_at):
+    syncer, round = at_first_round(2, max_grace_seconds=limit)
+    syncer.rounds.members[1].return_trip_seconds.value = 3.0
+    syncer.answer(0, round)
+    assert syncer.rounds.open_rounds[0].grace_seconds == 4.0
+    syncer.now = 4.0
+    syncer.answer(1, RoundId(1, 0), fragment=1)  # it was ahead in the learner's queue
+    assert not syncer.got(MergeRound)
+    assert syncer.rounds.wake_at == closes_at
+    (merge,) = syncer.tick(closes_at).got(MergeRound)
+    assert len(merge.participants) == 1
+
+
 def test_only_permanent_departure_lowers_the_quorum():
     syncer, round = at_first_round(3, min_quorum=3)
     syncer.answer(0, round).answer(1, round)

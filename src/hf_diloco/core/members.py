@@ -88,6 +88,7 @@ class Member:
     to_merge: set[int] = field(default_factory=set)  # if it is leaving, the fragments that may have unmerged steps
     leaving_at: float = math.inf  # when it announced that it is leaving
     return_trip_seconds: Average = field(default_factory=Average)
+    answered_at: float = -math.inf  # when its last update arrived, for any round
     applied_at: float = 0.0  # when it last acknowledged a global update
     apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # number of fragments of which it holds a version

@@ -195,7 +195,11 @@ class OpenRounds(dict[int, OpenRound]):
                     round.quorum_at = now
                     round.grace_seconds = self._grace(waiting, now)
                     self._pace.quorum_seconds.add(now - round.opened_at)
-                if round.quorum_at is None or now < round.quorum_at + round.grace_seconds:
+                if round.quorum_at is None:
+                    continue
+                if now >= round.quorum_at + round.grace_seconds:
+                    round.grace_seconds = max(round.grace_seconds, self._grace_for_queues(waiting, round.quorum_at))
+                if now < round.quorum_at + round.grace_seconds:
                     continue
             elif waiting:
                 continue
@@ -222,6 +226,15 @@ class OpenRounds(dict[int, OpenRound]):
         members = [self._members[learner_id] for learner_id in waiting]
         slowest = max(member.step_seconds + member.return_trip_seconds.get(member.step_seconds) for member in members)
         return self._pace.grace_seconds(step_seconds=self._members.pace_seconds, slowest_seconds=slowest)
+
+    def _grace_for_queues(self, waiting: set[int], quorum_at: float) -> float:
+        """Return a grace window that lasts while a learner's updates for other rounds keep arriving.
+
+        On a slow link, the updates of one step queue up. One that arrives late has used the link in vain.
+        """
+        members = [self._members[learner_id] for learner_id in waiting]
+        next_update_at = max(member.answered_at + member.return_trip_seconds.get() for member in members)
+        return min(next_update_at - quorum_at, self._pace.max_grace_seconds(self._members.pace_seconds))
 
     def _close(self, round: OpenRound, quorum: int, now: float) -> list[Send | MergeRound | DiscardRound]:
         actions: list[Send | MergeRound | DiscardRound] = []

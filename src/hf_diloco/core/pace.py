@@ -97,9 +97,7 @@ class Pace:
         ``slowest_seconds`` is the step time plus network latency of the slowest pending learner. Without this bound,
         the window would be zero once the latency reaches tau steps, and every merge would include only one learner.
         """
-        limit = self._config.max_grace_seconds
-        if limit is None:
-            limit = max(2 * self._config.sync_every * step_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
+        limit = self.max_grace_seconds(step_seconds)
         by_eq_3 = grace_seconds(
             step_seconds=step_seconds,
             quorum_seconds=self.quorum_seconds.get(),
@@ -109,6 +107,12 @@ class Pace:
             max_grace_seconds=limit,
         )
         return min(max(by_eq_3, slowest_seconds), limit)
+
+    def max_grace_seconds(self, step_seconds: float) -> float:
+        """Return the longest grace window: the run's setting, or by default about two merge intervals."""
+        if self._config.max_grace_seconds is not None:
+            return self._config.max_grace_seconds
+        return max(2 * self._config.sync_every * step_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
         """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.

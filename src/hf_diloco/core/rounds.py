@@ -313,6 +313,7 @@ class Rounds:
         learner_id = member.learner_id
         if held.merged_update == update.update_id:
             return  # a duplicate of a merged update; the publication acknowledges it
+        member.answered_at = now
         # Late answers are measured too, or a distant learner would always be late.
         if (asked_at := held.record_answer(update.round)) is not None:
             member.return_trip_seconds.add(now - asked_at - update.held_seconds)
