@@ -98,7 +98,7 @@ def test_early_merges_increase_journal_size_estimate():
 def test_early_merges_respect_bandwidth_limit():
     needs = Needs({"all": (10**7,)}, SyncerConfig(), 2)
     site = Site(num_learners=2, step_seconds=1, learner_mbit=16, syncer_mbit=1000)
-    assert needs.traffic(max(needs.early_merges(site))) == pytest.approx(2e6)
+    assert needs.traffic(max(needs.early_merges(site))) == pytest.approx(0.9 * 2e6)  # the rest is headers
 
 
 @pytest.mark.parametrize("memory_bytes", [32e9, 256e9])

@@ -294,7 +294,7 @@ class Needs:
         return self.join * 8 / (_PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
 
     def _max_merges_per_step(self, site: Site) -> float:
-        bytes_per_step = self.available_mbit(site) * 1e6 / 8 * site.step_seconds
+        bytes_per_step = _PAYLOAD_FRACTION * self.available_mbit(site) * 1e6 / 8 * site.step_seconds
         cpu_limit = self.max_merges_per_second(site) * site.step_seconds
         latency_limit = self.merges_per_second_in_flight(site) * site.step_seconds
         return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit, latency_limit)
