@@ -204,7 +204,7 @@ class Oracle:
                 assert self.config.max_grace_seconds == 0
         if round.quorum_at is not None and self.now >= round.close_at:  # updates that keep arriving extend the window
             members = [self.rounds.members[who] for who in waiting]
-            next_update_at = max(member.answered_at + member.return_trip_seconds.get() for member in members)
+            next_update_at = max(member.answered_at + member.answer_seconds for member in members)
             round.close_at = round.quorum_at + min(next_update_at - round.quorum_at, self.config.max_grace_seconds)
         return round.quorum_at is not None and self.now >= round.close_at
 

@@ -48,7 +48,7 @@ def test_grace_window_starts_when_quorum_is_reached():
     (merge,) = syncer.got(MergeRound)
     assert len(merge.participants) == 2
     assert (merge.quorum_seconds, merge.grace_seconds) == (30.0, 4.5)
-    assert syncer.got(ms.RoundClosed) == [Send((2,), ms.RoundClosed(round=round, fragment_index=0))]
+    assert syncer.got(ms.RoundClosed) == [Send((2,), ms.RoundClosed(round=round, fragment_index=0, is_missed=True))]
 
 
 def test_grace_window_is_capped():
@@ -58,7 +58,7 @@ def test_grace_window_is_capped():
     assert syncer.rounds.open_rounds[0].grace_seconds == 2.5
 
 
-@pytest.mark.parametrize(("limit", "closes_at"), [(None, 7.0), (6.0, 6.0)])
+@pytest.mark.parametrize(("limit", "closes_at"), [(None, 8.0), (6.0, 6.0)])
 def test_grace_window_lasts_while_earlier_updates_arrive(limit, closes_at):
     syncer, round = at_first_round(2, max_grace_seconds=limit)
     syncer.rounds.members[1].return_trip_seconds.value = 3.0

@@ -169,3 +169,13 @@ def test_participation_and_lost_tokens_do_not_depend_on_the_unit_of_time(seed, n
         assert participation_and_lost_tokens(seed, num_learners, scale) == pytest.approx(
             (participation, lost), rel=0.01
         )
+
+
+def test_updates_do_not_pile_up_on_a_slow_uplink():
+    """One update takes 30 steps to arrive, and a merge is due in every step at first."""
+    config = SyncerConfig(total_steps=300, num_fragments=1, wire_format="fp32", expected_learners=2)
+    speeds = [Speed(), Speed(upload_bytes_per_second=16 * 4 / 30)]
+    virtual = VirtualRun(config, [Counting(), Counting()], speeds)
+    virtual.run()
+    assert virtual.participants[2] >= 5
+    assert virtual.now < 300 + 4 * 30  # the final merges wait for the queue

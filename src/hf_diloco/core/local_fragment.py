@@ -101,6 +101,8 @@ class LocalFragment:
     ask: tuple[ms.Ask, float] | None = None  # the pending request and its arrival time
     cut: PendingUpdate | None = None  # the update that is being read or encoded
     shipped: SentUpdate | None = None  # the sent update, while it may still be merged
+    answered: ms.RoundId | None = None  # the last round for which an update was sent on this connection
+    overdue: ms.RoundId | None = None  # a closed round whose update is still on its way to the syncer
     asked_at: int | None = None  # inner step of the first request on this connection since the last merge
     accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
@@ -123,10 +125,11 @@ class LocalFragment:
     def can_answer(self) -> bool:
         """Whether a request can be answered at the next step boundary.
 
-        An update that is still being encoded may already answer it. A diverged learner reports how far it is from the
-        current global parameters, so it has to receive them first.
+        An update that is still being encoded may already answer it. Behind an overdue update, the next one would be
+        late too, and the queue would grow without limit. A diverged learner reports how far it is from the current
+        global parameters, so it has to receive them first.
         """
-        if self.ask is None or self.cut is not None:
+        if self.ask is None or self.cut is not None or self.overdue is not None:
             return False
         version = self.arrival.publication.version if self.arrival is not None and self.has_arrived else self.version
         return self.diverged_at is None or version is None or version >= self.ask[0].version
@@ -159,6 +162,7 @@ class LocalFragment:
             self.asked_at = steps
         if self.shipped is not None and self.shipped.update.round == ask.round:
             # The answer was lost when the connection dropped, so resend identical bytes.
+            self.answered = ask.round
             return SentUpdate(replace(self.shipped.update, held_seconds=0.0), self.shipped.payload)
         self.ask = ask, now
         return None
@@ -167,11 +171,19 @@ class LocalFragment:
         if self.ask is not None and self.ask[0].round == round:
             self.ask = None
 
-    def close(self, round: ms.RoundId) -> None:
-        """Record that a round has closed. If the update arrived too late, its steps are sent in a later round."""
+    def close(self, round: ms.RoundId, *, is_missed: bool = False) -> None:
+        """Record that a round has closed. If the update arrives too late, its steps are sent in a later round."""
         self.forget_ask(round)
+        if is_missed and self.answered == round:
+            self.overdue = round
+        elif self.overdue == round:
+            self.overdue = None
         if self.shipped is not None and self.shipped.update.round == round:
             self.shipped = None
+
+    def reconnect(self) -> None:
+        """Record a new connection. Updates in transit are lost, and the steps taken without one are not stale."""
+        self.answered = self.overdue = self.asked_at = None
 
     def carries_too_much(self, steps: int, sync_every: int) -> bool:
         """Return whether unmerged local steps are too stale to keep. Always False while an update is in flight."""
@@ -244,6 +256,7 @@ class LocalFragment:
         assert cut is not None
         assert cut.update is not None
         self.forget_ask(cut.ask.round)  # a repeated request on a new connection is answered by this update
+        self.answered = cut.ask.round
         cut.anchor = cut.live = None  # the caller may keep the cut, but its tensors are no longer needed
         shipped = SentUpdate(cut.update, payload)
         if cut.is_void or not cut.update.steps:

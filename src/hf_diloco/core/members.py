@@ -18,7 +18,7 @@ _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing 
 RETIRED = -1  # in checkpoints, the id under which the learners that departed long ago are summed up
 _MIN_DEPARTED = 16  # departed learners that are kept individually
 _RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed
-_MAX_UNANSWERED_ASKS = 8
+_MAX_UNANSWERED_ASKS = 256  # early in a run, there is one in every step that an update spends in transit
 
 
 @dataclass
@@ -105,6 +105,11 @@ class Member:
     def healed(self) -> bool:
         """Whether the learner has received every fragment at least once."""
         return self.num_held == len(self.fragments)
+
+    @property
+    def answer_seconds(self) -> float:
+        """How long the learner may take to answer a request: one step, and the time in transit."""
+        return self.step_seconds + self.return_trip_seconds.get(self.step_seconds)
 
     def idle_at(self) -> float | None:
         """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""

@@ -354,6 +354,7 @@ class RoundClosed:
 
     round: RoundId
     fragment_index: int
+    is_missed: bool = False  # the recipient's update has not arrived; if it does, another `RoundClosed` confirms that
 
 
 @dataclass(frozen=True, kw_only=True)

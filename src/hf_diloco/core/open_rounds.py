@@ -224,7 +224,7 @@ class OpenRounds(dict[int, OpenRound]):
 
     def _grace(self, waiting: set[int], now: float) -> float:
         members = [self._members[learner_id] for learner_id in waiting]
-        slowest = max(member.step_seconds + member.return_trip_seconds.get(member.step_seconds) for member in members)
+        slowest = max(member.answer_seconds for member in members)
         return self._pace.grace_seconds(step_seconds=self._members.pace_seconds, slowest_seconds=slowest)
 
     def _grace_for_queues(self, waiting: set[int], quorum_at: float) -> float:
@@ -233,7 +233,7 @@ class OpenRounds(dict[int, OpenRound]):
         On a slow link, the updates of one step queue up. One that arrives late has used the link in vain.
         """
         members = [self._members[learner_id] for learner_id in waiting]
-        next_update_at = max(member.answered_at + member.return_trip_seconds.get() for member in members)
+        next_update_at = max(member.answered_at + member.answer_seconds for member in members)
         return min(next_update_at - quorum_at, self._pace.max_grace_seconds(self._members.pace_seconds))
 
     def _close(self, round: OpenRound, quorum: int, now: float) -> list[Send | MergeRound | DiscardRound]:
@@ -241,9 +241,12 @@ class OpenRounds(dict[int, OpenRound]):
         fragment_index = round.fragment_index
         round.closed_at = now
         merges = len(round.updates) >= (1 if round.final else quorum)
-        not_merged = round.asked_at.keys() - (round.answered if merges else ())
-        if recipients := tuple(sorted(self._members.linked(not_merged))):
-            actions.append(Send(recipients, RoundClosed(round=round.id, fragment_index=fragment_index)))
+        missed = round.asked_at.keys() - round.answered
+        discarded = set() if merges else round.asked_at.keys() & round.answered
+        for learner_ids, is_missed in ((missed, True), (discarded, False)):
+            if recipients := tuple(sorted(self._members.linked(learner_ids))):
+                closed = RoundClosed(round=round.id, fragment_index=fragment_index, is_missed=is_missed)
+                actions.append(Send(recipients, closed))
         if not merges:
             self.last_closed[fragment_index] = round.id
             del self[fragment_index]

@@ -196,7 +196,8 @@ class LearnerState:
         self.link.num_connections += 1
         self.link.sent_reason = None
         for fragment in self.fragments:
-            fragment.ask = fragment.arrival = fragment.asked_at = None
+            fragment.ask = fragment.arrival = None
+            fragment.reconnect()
         held = tuple(fragment.applied.version for fragment in self.fragments)
         applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
         kept = tuple(fragment.index for fragment in self.fragments if fragment.applied.keeps_local)
@@ -237,10 +238,10 @@ class LearnerState:
             case ms.Ask():
                 return self._fragment(message.fragment_index).ask_for(message, self.counters.steps, now)
             case ms.RoundClosed():
-                self._fragment(message.fragment_index).close(message.round)
+                self._fragment(message.fragment_index).close(message.round, is_missed=message.is_missed)
             case ms.Attached():
-                for index in message.fragment_indices:  # steps trained while their shard was down are not overdue
-                    self._fragment(index).asked_at = None
+                for index in message.fragment_indices:
+                    self._fragment(index).reconnect()
             case ms.UpdateRefused():
                 self._on_update_refused(message)
             case ms.Evaluate():
