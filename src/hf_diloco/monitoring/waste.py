@@ -27,8 +27,8 @@ def _lost_tokens_warning(status: Status) -> str:
         cause = "faulty learners were reset. Check their learning rate, data and hardware."
     elif overwritten >= interrupted:
         cause = (
-            "merged fragments replaced the learners' newer steps. Use --on-arrival carry, and raise --sync-every if "
-            "the links are slow."
+            "merged fragments replaced the learners' unmerged steps. If a link is slow, use a smaller --wire-format or "
+            "a higher --sync-every. A run with --on-arrival overwrite loses more than one with --on-arrival carry."
         )
     else:
         cause = (

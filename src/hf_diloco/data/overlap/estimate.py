@@ -52,8 +52,9 @@ class Overlap:
             f"The data of learners {', '.join(map(str, self.learner_ids))} overlaps: {self.shared:.0%} of the trained "
             f"examples were also trained by another learner, and about {self.unexplained:.0%} of the run's work is "
             "repeated needlessly. Give all learners the same dataset and seed every split and shuffle, so that it can "
-            "be distributed. Otherwise, train on hf_diloco.shard_dataset(dataset), and add by_content=True for a "
-            "PyTorch IterableDataset whose order differs between learners."
+            "be distributed, and do not turn HF_DILOCO_DISTRIBUTE_DATA off. Otherwise, train on "
+            "hf_diloco.shard_dataset(dataset), and add by_content=True for a PyTorch IterableDataset whose order "
+            "differs between learners."
         )
 
 
