@@ -196,3 +196,8 @@ def test_summary_says_when_losses_left_the_run_short(steps, trained, is_short):
     result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
     assert any("fewer tokens than planned" in line for line in caveats(result, status, [])) == is_short
     assert ("tokens: 600 merged, 400 lost; about 1,000 planned" in progress_lines(result, status, 0)) == is_short
+
+    status.outer_step, status.total_steps = 140, 150
+    lines = caveats(result, status, [])
+    assert any("ended before the last step" in line for line in lines)
+    assert any("fewer tokens than planned" in line for line in lines) == is_short

@@ -82,9 +82,10 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]
     if left and not result.local_saves:
         lines.append(f"{_learners(left)} left early. A model that the script saved there holds local parameters.")
-    if status.outer_step < (status.total_steps or 0):
+    has_ended_early = status.outer_step < (status.total_steps or 0)
+    if has_ended_early:
         lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
-    elif interrupted:
+    if interrupted and not has_ended_early:
         lines.append(
             f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned. To make up "
             "for them, extend it."
