@@ -1,7 +1,10 @@
 """Tests for helper processes that start before their link is opened."""
 
 import os
+import subprocess
+import sys
 
+import psutil
 import pytest
 
 from hf_diloco.links.host import helper
@@ -45,6 +48,15 @@ def test_process_is_replaced_if_the_script_changes_its_settings(monkeypatch, nam
     monkeypatch.setenv(f"HF_DILOCO_{name}", value)
     assert pid_of_next_helper() != process.pid
     assert process.poll() is not None
+
+
+def test_unused_process_ends_with_its_parent():
+    script = f"""
+from hf_diloco.links.host import helper
+helper.start_ahead({FORK_SERVER!r}, [{CLIENT_ROLE!r}])
+print(helper.ahead[{FORK_SERVER!r}][0].pid)
+"""
+    assert not psutil.pid_exists(int(subprocess.check_output([sys.executable, "-c", script])))
 
 
 def test_direct_transport_starts_no_process(monkeypatch):

@@ -5,6 +5,7 @@ A helper is started as ``python -m hf_diloco.links.<module> FD PPID``, where FD 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import logging
@@ -133,6 +134,7 @@ def _settings() -> list[str | None]:
     return [os.environ.get(name) for name in _SETTINGS]
 
 
+@atexit.register  # a helper that is still importing torch does not notice that its parent has exited
 def end_unused() -> None:
     """Kill any pre-started helper processes that were never used."""
     while ahead:
