@@ -301,7 +301,8 @@ class SpanFeed(DataFeed):
     def _recovers(self, error: Exception | None) -> bool:
         """Report a batch that a rank could not load, and return whether all ranks continue without it.
 
-        They do so only for data that has failed before, because only then do the ranks compare their results.
+        Continuing requires that every rank knows of the error. Exchanging errors costs a collective operation, so the
+        ranks do that only for data that has failed before.
         """
         own = None if error is None else self._load_fault(error)
         fault = next(filter(None, self._all_gather(own) if self._is_watched else [own]), None)
@@ -338,7 +339,10 @@ class SpanFeed(DataFeed):
 
 
 def _order_of(source: Source, spec: DataSpec, epoch: int) -> Callable[[int], int] | None:
-    """Return a function from a position in an epoch to its dataset index, unless a stream or a sampler decides that."""
+    """Return a function from a position in an epoch to its dataset index.
+
+    Return ``None`` for a stream, which has no indices, and for a loader whose own sampler chooses the order.
+    """
     if spec.order == "stream" or source.order is not None:
         return None
     return epoch_order(spec, epoch, len(source.dataset), source.lengths)

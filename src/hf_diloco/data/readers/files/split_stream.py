@@ -74,7 +74,7 @@ class WeightedFiles(NamedTuple):
 
 
 class SplitStream:
-    """A stream as weighted components that consist of files.
+    """A streaming dataset, divided into its sources and their files so that each file can be read separately.
 
     Attributes:
         components: The sources of a mixture, in the order of the script.
