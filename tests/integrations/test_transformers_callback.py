@@ -162,12 +162,13 @@ def test_late_join_reshuffles_but_resume_preserves_order(tmp_path, scripted):
     first = batches("a", 0)
     other = batches("b", 0)
     later = batches("c", 20)
+    assert len(first) == len(other) == len(later) == 16
     assert all(map(torch.equal, first, other))
     assert not any(map(torch.equal, first, later))
     for path, start in (("a", 0), ("c", 20)):  # 10 batches make an epoch: the checkpoint of step 16 is in the second
         whole = batches(f"{path} whole", start) + batches(f"{path} whole", 30, resume=True)
         going_on = batches(f"{path} again", start, resume=None, num_train_epochs=5)
-        assert all(map(torch.equal, whole[:16], going_on))
+        torch.testing.assert_close(whole[:16], going_on, rtol=0, atol=0)
         epoch = [row.tolist() for batch in whole[10:20] for row in batch]
         assert sorted(epoch) == sorted(row.tolist() for batch in whole[:10] for row in batch), "each example once"
 
