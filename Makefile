@@ -8,7 +8,7 @@ SUITES := direct old-tapes reverts tutorials scripts frameworks benchmarks gpu e
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv loader-libraries demo test test-long test-extra test-all wheel docs lint clean
+.PHONY: venv loader-libraries emulator demo test test-long test-extra test-all wheel docs lint clean
 .PHONY: $(addprefix suite-,$(SUITES)) $(addprefix test-,$(SUITES))
 
 venv: $(STAMP)
@@ -26,6 +26,9 @@ $(LOADER_LIBRARIES)/.up-to-date: tests/loaders/requirements.txt | $(STAMP)
 	rm -rf $(LOADER_LIBRARIES)
 	$(RUN) pip install --quiet --no-deps --target $(LOADER_LIBRARIES) -r $<
 	touch $@
+
+emulator: $(STAMP)  ## compile the emulated CUDA device now, instead of at its first use
+	$(BIN)/python tests/cuda_emulator --version
 
 demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minutes on 2 cores
 	$(BIN)/python examples/demo.py

@@ -31,7 +31,8 @@ def start(tmp_path):
     started = []
 
     def start(*words, forks=False):
-        started.append(Process([*CLI, *words], tmp_path / f"{len(started)}.log", directory=tmp_path, forks=forks))
+        log, rpc_role = tmp_path / f"{len(started)}.log", "gateway" if words[0] == "syncer" else None
+        started.append(Process([*CLI, *words], log, directory=tmp_path, forks=forks, rpc_role=rpc_role))
         return started[-1]
 
     yield start

@@ -35,6 +35,7 @@ def test_report_lists_injected_faults_missing_from_tape(hf_diloco, tmp_path):
     assert "<td>0:00:50</td><td>learner 2</td><td>injected fault: kill:gateway</td>" in page
 
 
+@pytest.mark.long
 def test_report_supports_300_learners(hf_diloco, tmp_path):
     run = write_run(tmp_path / "run", 300, 200, many_faults(300, 200))
     assert hf_diloco("report", run, "--out", tmp_path / "page.html")[0] == 0

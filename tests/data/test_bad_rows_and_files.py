@@ -186,6 +186,7 @@ def test_parquet_row_group_is_read_only_as_far_as_needed(load, tmp_path, monkeyp
     stream = load({"bytes": [os.urandom(20_000) for _ in range(500)]}, row_group_size=500)
     monkeypatch.setattr(parquet, "open_binary", lambda builder, path: Watched(path))
     monkeypatch.setattr(parquet, "_BUFFER_BYTES", 1 << 16)
+    monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0)  # 5 s for each abandoned iterator
     assert open_files(stream, Findings())[0].next_example().offset == 0
     assert 0 < sum(sizes) < (tmp_path / "0.parquet").stat().st_size / 3
     sizes.clear()

@@ -52,6 +52,7 @@ class SlowLink(InProcessLearnerLink, TrainerCallback):
 
 
 @pytest.mark.parametrize("recovers", [True, False])
+@pytest.mark.long
 def test_updates_are_sent_until_the_notice_ends(tmp_path, monkeypatch, caplog, recovers):
     monkeypatch.setenv("HF_DILOCO_DRAIN_SECONDS", "0.1")
     monkeypatch.setenv("HF_DILOCO_SHUTDOWN_SECONDS", str(DEADLINE_SECONDS if recovers else 0.5))

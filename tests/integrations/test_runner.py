@@ -29,7 +29,8 @@ make_trainer(Path()).train()
 second = Trainer(make_model(), TrainingArguments("two", use_cpu=True), train_dataset=make_data())
 second.train()
 """
-LEARNER = {"HF_DILOCO_SYNCER": "127.0.0.1:29600", "HF_DILOCO_LEARNER_ID": "1"}
+# A scripted learner opens no link. With RPC, the runner would prepare one by importing torch in another process.
+LEARNER = {"HF_DILOCO_SYNCER": "127.0.0.1:29600", "HF_DILOCO_LEARNER_ID": "1", "HF_DILOCO_TRANSPORT": "direct"}
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ print(__name__, constants.HF_HUB_ETAG_TIMEOUT, sys.argv)
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("word", ["--keep", "--change", "--dotenv"])
+@pytest.mark.long
 def test_libraries_see_environment_changes_made_by_script(tmp_path, word):
     """A script that changes the environment is restarted in a fresh process."""
     script = tmp_path / "script.py"

@@ -39,7 +39,7 @@ def rows_read(recorder):
     return [int(row[0]) - 3 for batch in recorder.batches for row in batch]
 
 
-@pytest.mark.parametrize("num_workers", [0, 2])
+@pytest.mark.parametrize("num_workers", [0, pytest.param(2, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["table", "list", "stream"])
 def test_shards_are_disjoint_and_complete(files, tmp_path, scripted, kind, num_workers):
     read = []

@@ -231,6 +231,7 @@ def test_killed_trainer_is_detected(
 
 @pytest.mark.parametrize("who", ["trainer", "syncer"])
 @on_both_transports
+@pytest.mark.long
 def test_suspended_process_is_detected(who: str, far: Callable) -> None:
     syncer = far("syncer", 0, TIMEOUT)
     port = int(syncer.hear("address")["address"].rpartition(":")[2])
@@ -276,6 +277,7 @@ GARBAGE = {
 
 
 @on_both_transports
+@pytest.mark.long
 def test_listener_survives_invalid_data(
     pair: tuple, connect: Callable, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -423,6 +425,7 @@ def test_loopback_is_retried_after_relay_fails(syncer: NetworkSyncerLinks, monke
         link.close()
 
 
+@pytest.mark.long
 def test_remote_learner_uses_the_relay(syncer: NetworkSyncerLinks, far: Callable) -> None:
     """Run the learner in another network namespace, from which only the syncer's port is reachable."""
     ours, theirs = socket.socketpair()

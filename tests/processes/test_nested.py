@@ -49,7 +49,7 @@ def start(tmp_path):
         (tmp_path / "train.py").write_text(script)
         (tmp_path / "child.py").write_text(child)
         command, log = [sys.executable, "-m", RUNNER, "train.py"], tmp_path / f"log-{len(children)}"
-        environment = {**os.environ, **environment}
+        environment = {**os.environ, "HF_DILOCO_TRANSPORT": "direct", **environment}  # starts no RPC process
         children.append(Child("It", command, log, environment, grace_seconds=600, working_directory=tmp_path))
         return children[-1]
 
@@ -105,6 +105,7 @@ def test_failure_is_classified_by_type(start, failure, code, is_external):
     assert learner.failure().is_external == is_external
 
 
+@pytest.mark.long
 def test_main_process_first_lock_is_released_on_kill(start, tmp_path):
     environment = {"HF_DILOCO_SYNCER": "localhost:1", "TMPDIR": str(tmp_path)}
     learners = [start(BLOCK, **environment) for _ in range(2)]
