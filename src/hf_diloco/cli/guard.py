@@ -10,14 +10,14 @@ import typer
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import ConfigError
 from hf_diloco.processes.accelerate_launch import substitute
-from hf_diloco.processes.guard import Guard
+from hf_diloco.processes.guard import SHUTDOWN_VARIABLE, Guard
 
 
 def guard(
     command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="The program and its arguments.")],
     grace_seconds: Annotated[
         float,
-        typer.Option(metavar="SECONDS", min=0, help="Time between SIGTERM and SIGKILL."),
+        typer.Option(metavar="SECONDS", min=0, envvar=SHUTDOWN_VARIABLE, help="Time between SIGTERM and SIGKILL."),
     ] = 30.0,
     stopped_exit_code: Annotated[
         int,

@@ -36,6 +36,7 @@ _LEFTOVER_SECONDS = 5.0  # grace period for processes that outlive a normal exit
 _LOG_SECONDS = 5.0  # limits the wait for the last output if the disk hangs
 _CHUNK_BYTES = 2**16
 _SAME_REQUEST_SECONDS = 3.0  # a job-wide SIGTERM that is also forwarded arrives twice
+SHUTDOWN_VARIABLE = "HF_DILOCO_SHUTDOWN_SECONDS"
 WAIT_FOR_WORK = "--wait-for-work"  # may precede the grace period on the command line
 STANDBY = "hf_diloco.integrations.standby"  # the module that waits for the end of its standard input
 
@@ -153,7 +154,8 @@ class Guard:
         no_input: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         grace = str(max(math.ceil(min(self._grace_seconds, 1e6)), 1))
         # Slurm signals every process of a job. torchrun then kills its ranks after its timeout, by default 30 s.
-        environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": grace, "HF_DILOCO_SHUTDOWN_SECONDS": grace, **os.environ}
+        environment = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": grace, **os.environ}
+        environment[SHUTDOWN_VARIABLE] = grace  # with an inherited value, the learner could plan past its SIGKILL
         environment[lifecycle.VARIABLE] = events
         if not self._is_managed:
             return os.posix_spawn(program, self._command, environment, file_actions=[no_input], setpgroup=0)
