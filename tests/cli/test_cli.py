@@ -51,7 +51,7 @@ def test_help_lists_the_commands(hf_diloco):
     assert [command for command in COMMANDS if f"\n  {command} " not in out] == []
 
 
-@pytest.mark.parametrize("command", ["launch", "syncer"])
+@pytest.mark.parametrize("command", ["launch", "syncer", "chaos"])
 def test_help_starts_with_the_options_of_a_first_run(hf_diloco, command):
     short, full = (hf_diloco(command, flag)[1] for flag in ("--help", "--help-all"))
     assert full.startswith(short)
@@ -65,7 +65,7 @@ def test_version_flag_prints_the_version(hf_diloco):
 
 @pytest.mark.parametrize("command", ["launch", "syncer", "chaos"])
 def test_every_setting_has_a_documented_flag(hf_diloco, command):
-    code, out, _ = hf_diloco(command, "--help" if command == "chaos" else "--help-all")
+    code, out, _ = hf_diloco(command, "--help-all")
     assert code == 0
     for field in dataclasses.fields(SyncerConfig):
         assert f"--{field.name.replace('_', '-')}" in out

@@ -24,6 +24,10 @@ COMMON_OPTIONS = {
         "run_dir", "listen", "advertise", "expected_learners", "total_steps", "preset", "eval_every", "mirror",
         "report_to",
     ),
+    "chaos": (
+        "num_learners", "minutes", "every_seconds", "kinds", "seed", "compare", "step_seconds", "accelerate_config",
+        "run_dir", "module", "preset",
+    ),
 }  # fmt: skip
 _SHOWS_ALL = "hf_diloco.help_all"  # a key of the context's `meta`
 
