@@ -3,6 +3,8 @@
 import dataclasses
 import inspect
 import json
+import os
+from unittest.mock import Mock
 
 import pytest
 import typer
@@ -16,6 +18,7 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.commands import plan_launchers
 from hf_diloco.launcher.config_file import job_defaults, learner_settings, read_config_file
 from hf_diloco.launcher.job_options import JobOptions
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 
 pytestmark = pytest.mark.fast
 
@@ -137,6 +140,57 @@ def test_join_command_reads_diloco_config(write, monkeypatch):
     plugin, launcher, _ = invoke(monkeypatch, join, "JoinedLearner", command)
     assert (plugin.epochs, plugin.token_file, plugin.join_timeout_seconds) == (2.0, "token", 5.0)
     assert learner_settings(launcher.config_file)["HF_DILOCO_DISTRIBUTE_DATA"] == "False"
+
+
+def test_variables_override_the_config_file_of_join(write, monkeypatch):
+    write(TEXT + "  token_file: token\n  join_timeout_seconds: 5\n  transport: direct\n  grace_seconds: 5\n")
+    expected = {"epochs": 4, "token_file": "other", "join_timeout_seconds": 6, "transport": "rpc"}
+    for name, value in (expected | {"shutdown_seconds": 7}).items():
+        monkeypatch.setenv(f"HF_DILOCO_{name.upper()}", str(value))
+    monkeypatch.setattr(join, "JoinedLearner", learner := Mock(side_effect=typer.Exit))
+    CliRunner().invoke(make_app("join"), "join localhost:1 --accelerate-config job.yaml train.py")
+    assert vars(learner.call_args.args[0]).items() >= expected.items()
+    assert learner.call_args.kwargs["grace_seconds"] == 7
+
+
+@pytest.mark.parametrize(
+    ("variable", "flags", "expected"), [("", "", "direct"), ("rpc", "", "rpc"), ("rpc", "--transport auto", "auto")]
+)
+def test_transport_of_the_syncer_follows_the_precedence(write, monkeypatch, variable, flags, expected):
+    write(TEXT + "  run_dir: a\n  listen: 127.0.0.1:0\n  transport: direct\n")
+    monkeypatch.setenv("HF_DILOCO_TRANSPORT", variable)
+    invoke(monkeypatch, syncer, "parse_listen", f"syncer --accelerate-config job.yaml {flags}")
+    assert os.environ["HF_DILOCO_TRANSPORT"] == expected
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"), [("", 0), ("--restart", DEFAULT_MAX_RESTARTS), ("--restart --max-restarts 2", 2)]
+)
+def test_restart_flag_overrides_config_file(write, monkeypatch, flags, expected):
+    write(TEXT + "  max_restarts: 0\n")
+    run, _ = invoke(monkeypatch, Run, "start", f"launch {flags} --accelerate-config job.yaml train.py")
+    assert run._plan.max_restarts == expected
+
+
+def test_epochs_variable_overrides_total_steps_in_config_file(write, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_EPOCHS", "4")
+    run = Run("train.py", accelerate_config=write(TEXT.replace("epochs", "total_steps")))
+    assert (run._epochs, run._settings.get("total_steps")) == (4, None)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        (option.name, option.metadata[limit] + excess)
+        for option in dataclasses.fields(JobOptions)
+        for limit, excess in (("min", -1), ("max", 1))
+        if limit in option.metadata
+    ],
+)
+def test_limits_of_flags_apply_to_config_file(write, name, value):
+    path = write(json.dumps({"diloco_config": {"num_learners": 1, name: value}}))
+    with pytest.raises(ConfigError, match=f"{name}={value}"):
+        Run("train.py", accelerate_config=path)
 
 
 @pytest.mark.parametrize("option", dataclasses.fields(JobOptions), ids=lambda option: option.name)

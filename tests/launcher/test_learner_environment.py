@@ -3,12 +3,15 @@
 from unittest.mock import Mock
 
 import pytest
+from typer.testing import CliRunner
 
 from hf_diloco import DiLoCoPlugin, Run
+from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher import learner, supervisor
-from hf_diloco.launcher.commands import plan_launchers, syncer_environment
+from hf_diloco.launcher.commands import as_flags, plan_launchers, syncer_environment
 from hf_diloco.launcher.join import JoinedLearner
+from hf_diloco.processes import guard
 
 pytestmark = pytest.mark.fast
 
@@ -81,6 +84,42 @@ def test_run_settings_are_read_from_the_environment(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_NUM_SHARDS", "7")
     monkeypatch.setenv("HF_DILOCO_EPOCHS", "3")
     assert launch().items() >= {"num_shards": "7", "epochs": "3.0"}.items()
+
+
+@pytest.mark.parametrize("interface", ["launch", "Run"])
+@pytest.mark.parametrize("last", range(4), ids=["file", "shell", "env", "option"])
+def test_later_source_of_a_setting_wins(tmp_path, monkeypatch, interface, last):
+    names = ("transport", "num_shards", "epochs", "shutdown_seconds")
+    rows = [("direct", 3, 1.0, 600), ("rpc", 4, 2.0, 60), ("auto", 5, 3.0, 90), ("direct", 6, 4.0, 120)]
+    sources = [dict(zip(names, row, strict=True)) if index <= last else {} for index, row in enumerate(rows)]
+    (tmp_path / "job.yaml").write_text(CONFIG + "  data_shards: 3\n  epochs: 1\n")
+    for name, value in learner.as_variables(**sources[1]).items():
+        monkeypatch.setenv(name, value)
+    env, options = learner.as_variables(**sources[2]), sources[3]
+    if interface == "Run":
+        launch(env=env, config={"num_shards": options.pop("num_shards", None)}, **options)
+    else:
+        flags = " ".join([*as_flags(options), *(f"--env {name}={value}" for name, value in env.items())])
+        command = f"launch --accelerate-config job.yaml --gpus-per-learner 0 {flags} train.py"
+        assert CliRunner().invoke(make_app("launch"), command, catch_exceptions=False).exit_code == 0
+    *settings, shutdown_seconds = rows[last]
+    assert [received()[name] for name in names[:-1]] == list(map(str, settings))
+    assert learner.Child.call_args.kwargs["grace_seconds"] == shutdown_seconds
+
+
+def test_variable_that_is_not_a_number_is_rejected():
+    with pytest.raises(ConfigError, match="HF_DILOCO_SHUTDOWN_SECONDS='soon' is not a number"):
+        launch(env={"HF_DILOCO_SHUTDOWN_SECONDS": "soon"})
+
+
+@pytest.mark.parametrize(("flags", "expected"), [("", "600"), ("--grace-seconds 20", "20")])
+def test_guard_tells_the_learner_when_it_is_killed(monkeypatch, flags, expected):
+    monkeypatch.setenv("HF_DILOCO_SHUTDOWN_SECONDS", "600")
+    monkeypatch.setattr("os.posix_spawn", spawn := Mock(return_value=0))
+    monkeypatch.setattr("os.set_inheritable", Mock())
+    monkeypatch.setattr(guard.Guard, "run", lambda self: self._spawn("events"))
+    CliRunner().invoke(make_app("guard"), f"guard {flags} true", catch_exceptions=False)
+    assert spawn.call_args.args[2]["HF_DILOCO_SHUTDOWN_SECONDS"] == expected
 
 
 def test_learners_know_whether_they_share_their_paths():

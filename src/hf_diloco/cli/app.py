@@ -62,7 +62,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "chaos": _ENDS_WITH_SCRIPT,
     "guard": {"no_args_is_help": True, **_ENDS_WITH_SCRIPT},
 }
-_HAVE_CONNECTIONS = ("launch", "join", "syncer", "shard", "doctor", "replay", "chaos")
+_SET_TRANSPORT = ("join", "syncer", "shard", "doctor", "replay", "chaos")  # `launch` passes the option to `Run`
 
 
 def make_app(*names: str) -> typer.Typer:
@@ -80,10 +80,11 @@ def make_app(*names: str) -> typer.Typer:
     for name in names or COMMANDS:
         settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
         command = getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name)
-        if name in _HAVE_CONNECTIONS:
+        if name in (*COMMON_OPTIONS, *_SET_TRANSPORT):
             from hf_diloco.cli.options import with_full_help, with_transport  # keeps `guard` lightweight
 
-            command = with_transport(with_full_help(command) if name in COMMON_OPTIONS else command)
+            command = with_full_help(command) if name in COMMON_OPTIONS else command
+            command = with_transport(command) if name in _SET_TRANSPORT else command
         app.command(short_help=(command.__doc__ or "").partition("\n")[0], **settings)(command)
     return app
 

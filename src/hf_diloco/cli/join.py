@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from pathlib import Path
 from typing import Annotated, Any
@@ -118,6 +119,8 @@ def join(
     length: dict[str, Any] = {} if epochs is None else {"epochs": epochs}
     section = read_config_file(accelerate_config).section if accelerate_config else {}
     timeout = {name: value for name, value in section.items() if name == "join_timeout_seconds"}
+    if os.environ.get("HF_DILOCO_JOIN_TIMEOUT_SECONDS"):  # overrides the config file
+        timeout = {}
     connection = DiLoCoPlugin(syncer=address, learner_id=learner_id or 0, **token, **length, **timeout)
     if not (connection.token or connection.token_file):
         raise ConfigError(

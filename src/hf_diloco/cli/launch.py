@@ -13,11 +13,11 @@ from rich.console import Console
 from hf_diloco.cli import options
 from hf_diloco.cli.join import Attach, attach_argument
 from hf_diloco.cli.signals import on_stop_signal
-from hf_diloco.config import TRANSPORT_VARIABLE
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.config_file import job_defaults
 from hf_diloco.launcher.ray.backend import RayBackend
 from hf_diloco.launcher.run import Run
-from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, DEFAULT_SHUTDOWN_SECONDS
+from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.monitoring.status import remember_resume_command
@@ -27,31 +27,23 @@ _RAY = "Ray cluster"
 
 
 @options.with_settings
+@options.with_job_options
 def launch(
     script: options.Script,
-    settings: dict[str, Any],
     script_args: options.ScriptArgs = None,
-    num_learners: Annotated[int | None, options.job_option("num_learners")] = None,
-    run_dir: options.RunDir = None,
+    *,
+    job: dict[str, Any],
+    settings: dict[str, Any],
     resume: Annotated[
         bool, typer.Option("--resume", help="Resume the run in --run-dir with its stored settings, or extend it.")
     ] = False,
-    rollback_to: Annotated[
-        int | None,
-        typer.Option(
-            metavar="STEP", min=0, help="With --resume, continue from this checkpoint. Later progress is discarded."
-        ),
-    ] = None,
+    rollback_to: Annotated[int | None, options.rollback_option(note="Requires --resume.")] = None,
     skip_data: options.SkipData = False,
     restart: Annotated[
         bool, typer.Option("--restart", help=f"Restart failed learners. Same as --max-restarts {DEFAULT_MAX_RESTARTS}.")
     ] = False,
-    gpus_per_learner: Annotated[int | None, options.job_option("gpus_per_learner")] = None,
     accelerate_config: options.AccelerateConfig = None,
     module: options.Module = False,
-    nproc_per_learner: Annotated[int | None, options.job_option("nproc_per_learner")] = None,
-    max_restarts: Annotated[int | None, options.job_option("max_restarts")] = None,
-    shutdown_seconds: options.ShutdownSeconds = DEFAULT_SHUTDOWN_SECONDS,
     no_attach: options.NoAttach = False,
     env: Annotated[
         list[str] | None,
@@ -108,11 +100,6 @@ def launch(
             rich_help_panel=_RAY,
         ),
     ] = False,
-    listen: Annotated[str | None, options.job_option("listen")] = None,
-    advertise: options.Advertise = None,
-    report_to: options.ReportTo = None,
-    metrics_port: options.MetricsPort = None,
-    epochs: options.Epochs = None,
     attach: Attach = None,
 ) -> None:
     """Start a syncer and learners, and train.
@@ -127,7 +114,8 @@ def launch(
     78, and 1 otherwise.
     """
     command = options.script_command(script, script_args, module)
-    if num_learners is None:
+    specified = {*job, *job_defaults(accelerate_config or ())}
+    if "num_learners" not in specified:
         raise ConfigError(
             "--num-learners is required. Put it before the script: hf-diloco launch --num-learners 2 "
             f"{shlex.join(options.script_command(script, None, module))} ..."
@@ -146,32 +134,24 @@ def launch(
             "--ray-address, --nodes-per-learner, --cpus-per-learner, --wait-for-resources and --no-upload require "
             "--backend ray."
         )
+    if restart:
+        job.setdefault("max_restarts", DEFAULT_MAX_RESTARTS)
     run = Run(
         command,
-        num_learners=num_learners,
-        run_dir=run_dir,
         config=settings,
-        epochs=epochs,
         resume=resume,
         rollback_to=rollback_to,
         skip_data=skip_data,
         backend=ray if backend == "ray" else None,
         accelerate_config=accelerate_config or (),
-        nproc_per_learner=nproc_per_learner,
-        gpus_per_learner=gpus_per_learner,
-        max_restarts=DEFAULT_MAX_RESTARTS if restart and max_restarts is None else max_restarts,
-        shutdown_seconds=shutdown_seconds,
         attach=attach_argument(attach, no_attach),
         env=dict(map(_parse_variable, env or ())),
-        listen=listen,
-        advertise=advertise,
-        report_to=report_to,
-        metrics_port=metrics_port,
-        transport=os.environ.get(TRANSPORT_VARIABLE) or None,  # set by --transport
+        **job,
     )
     with Display(Console(highlight=False), run.run_dir) as display, on_stop_signal(run.request_stop):
         run.start(display)
-        added = ([] if resume else ["--resume"]) + ([] if run_dir else ["--run-dir", str(shorter(run.run_dir))])
+        added = [] if resume else ["--resume"]
+        added += [] if "run_dir" in specified else ["--run-dir", str(shorter(run.run_dir))]
         argv = [*added, *sys.argv[sys.argv.index("launch") + 1 :]] if "launch" in sys.argv else added
         resume_command = shlex.join(["hf-diloco", "launch", *argv])
         remember_resume_command(run.run_dir, resume_command)

@@ -18,8 +18,8 @@ from hf_diloco.cli.help import show_all_options
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.launcher.commands import as_flags as as_flags
-from hf_diloco.launcher.config_file import job_defaults, run_settings
-from hf_diloco.launcher.job_options import JobOptions
+from hf_diloco.launcher.config_file import job_defaults, resolve_defaults, run_settings
+from hf_diloco.launcher.job_options import NAMES, JobOptions
 
 Command = Callable[..., None]
 
@@ -51,18 +51,24 @@ _PANELS = {
         "mirror_every_seconds",
     ),
 }
-_ALIASES = {
-    "line_gbits": "--bandwidth-gbps",
-    "num_shards": "--data-shards",
-    "link_timeout_seconds": "--heartbeat-timeout-seconds",
-}
+_NAMES = {**NAMES, "line_gbits": ("bandwidth_gbps", "line_gbits")}
 _DEFAULT_TO_NUM_LEARNERS = ("expected_learners", "num_shards")  # in commands that start the learners
 
 
 def job_option(name: str, *flags: str, **changes: Any) -> Any:
     """Return the option for a field of `JobOptions`. ``changes`` adapt it to one command."""
     metadata = JobOptions.__dataclass_fields__[name].metadata
-    return typer.Option(*flags, **{"rich_help_panel": _panel_of(name), **metadata, **changes})
+    return typer.Option(*(flags or _flags_of(name)), **{"rich_help_panel": _panel_of(name), **metadata, **changes})
+
+
+def rollback_option(*aliases: str, note: str) -> Any:
+    """Return the `--rollback-to` option. ``note`` is the part of its help that is specific to one command."""
+    text = f"Roll back to the checkpoint of this global step and discard later progress. {note}"
+    return typer.Option("--rollback-to", *aliases, metavar="STEP", min=0, help=text)
+
+
+def _flags_of(name: str) -> list[str]:
+    return [f"--{one.replace('_', '-')}" for one in _NAMES.get(name, ())]
 
 
 def _panel_of(name: str) -> str | None:
@@ -82,7 +88,7 @@ SkipData = Annotated[
     bool, typer.Option("--skip-data", help="With --rollback-to, never train on the data of the undone steps again.")
 ]
 Epochs = Annotated[float | None, job_option("epochs")]
-ShutdownSeconds = Annotated[float, job_option("shutdown_seconds", "--shutdown-seconds", "--grace-seconds")]
+ShutdownSeconds = Annotated[float, job_option("shutdown_seconds")]
 RunDir = Annotated[Path | None, job_option("run_dir")]
 Advertise = Annotated[str | None, job_option("advertise")]
 ReportTo = Annotated[str | None, job_option("report_to")]
@@ -91,12 +97,13 @@ MetricsPort = Annotated[int | None, job_option("metrics_port")]
 
 def read_job_file(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:
     """Load option defaults from the `diloco_config` sections of the config files."""
-    defaults = job_defaults([Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path])
-    if ctx.command.name == "launch":  # `Run` reads these two, so that either flag overrides both
-        defaults = {name: one for name, one in defaults.items() if name not in ("epochs", "total_steps")}
-    elif ctx.command.name not in ("join", "syncer"):
-        defaults = run_settings(defaults)
-    ctx.default_map = defaults
+    paths = [Path(path) for path in (value if isinstance(value, list | tuple) else [value]) if path]
+    if ctx.command.name == "join":
+        ctx.default_map = resolve_defaults(paths, os.environ)
+    elif ctx.command.name == "syncer":  # the other variables are settings of learners
+        ctx.default_map = resolve_defaults(paths, {TRANSPORT_VARIABLE: os.environ.get(TRANSPORT_VARIABLE, "")})
+    elif ctx.command.name != "launch":  # `Run` resolves the defaults of `launch`
+        ctx.default_map = run_settings(job_defaults(paths))
     return () if value is None and param.multiple else value  # Typer 0.19 and earlier cannot convert None to a list
 
 
@@ -135,6 +142,13 @@ def script_command(script: str, script_args: list[str] | None, module: bool) -> 
 def with_settings(command: Command) -> Command:
     """Add a CLI option for each `SyncerConfig` field, and pass the specified values to the command as `settings`."""
     return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
+
+
+def with_job_options(command: Command) -> Command:
+    """Add a CLI option for each `JobOptions` field, and pass the specified values to the command as `job`."""
+    hints = typing.get_type_hints(JobOptions)
+    annotations = {name: Annotated[hint | None, job_option(name)] for name, hint in hints.items()}
+    return _with_group(command, "job", annotations, position=2)  # after SCRIPT and ARGS
 
 
 def with_transport(command: Command) -> Command:
@@ -187,26 +201,31 @@ def with_flags(config: type, argument: str, panel: str, kind: type | None = None
     hints = typing.get_type_hints(config)
 
     def add(command: Command) -> Command:
-        own = [item for item in inspect.signature(command, eval_str=True).parameters.values() if item.name != argument]
-        starts_learners = {"num_learners", "script"} <= {item.name for item in own}
-        flags = [
-            inspect.Parameter(
-                field.name,
-                inspect.Parameter.KEYWORD_ONLY,
-                default=None,
-                annotation=Annotated[(kind or hints[field.name]) | None, _option(field, panel, starts_learners)],
-            )
+        starts_learners = {"num_learners", "script"} <= inspect.signature(command).parameters.keys()
+        annotations = {
+            field.name: Annotated[(kind or hints[field.name]) | None, _option(field, panel, starts_learners)]
             for field in dataclasses.fields(config)
-        ]
-
-        @functools.wraps(command)
-        def wrapped(**given: Any) -> None:
-            values = {flag.name: given.pop(flag.name) for flag in flags}
-            command(**given, **{argument: {name: value for name, value in values.items() if value is not None}})
-
-        return _with_parameters(wrapped, own + flags)
+        }
+        return _with_group(command, argument, annotations)
 
     return add
+
+
+def _with_group(command: Command, argument: str, annotations: dict[str, Any], position: int | None = None) -> Command:
+    """Add options at ``position`` (by default, last), and pass their specified values as the dict ``argument``."""
+
+    @functools.wraps(command)
+    def wrapped(**given: Any) -> None:
+        values = {name: given.pop(name) for name in annotations}
+        command(**given, **{argument: {name: value for name, value in values.items() if value is not None}})
+
+    own = [item for item in inspect.signature(command, eval_str=True).parameters.values() if item.name != argument]
+    flags = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+        for name, annotation in annotations.items()
+    ]
+    index = len(own) if position is None else position
+    return _with_parameters(wrapped, [*own[:index], *flags, *own[index:]])
 
 
 def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) -> Any:
@@ -215,7 +234,7 @@ def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) ->
     if starts_learners and field.name in _DEFAULT_TO_NUM_LEARNERS:
         text = text.partition(" Default:")[0]
         default = "--num-learners"
-    names = [_ALIASES[field.name], f"--{field.name.replace('_', '-')}"] if field.name in _ALIASES else []
+    names = _flags_of(field.name)
     return typer.Option(*names, help=text, show_default=default, rich_help_panel=_panel_of(field.name) or panel)
 
 

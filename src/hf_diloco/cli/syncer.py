@@ -22,6 +22,7 @@ from hf_diloco.cli.options import (
     SkipData,
     config_file_option,
     job_option,
+    rollback_option,
     with_settings,
 )
 from hf_diloco.config import split_address
@@ -44,14 +45,7 @@ def syncer(
     run_dir: Annotated[Path, job_option("run_dir", show_default=False)],
     settings: dict[str, Any],
     go_back_to: Annotated[
-        int | None,
-        typer.Option(
-            "--rollback-to",
-            "--go-back-to",
-            metavar="STEP",
-            help="Roll back to the checkpoint of this global step and discard later progress. Repeating the "
-            "command does not repeat the rollback.",
-        ),
+        int | None, rollback_option("--go-back-to", note="Repeating the command does not repeat the rollback.")
     ] = None,
     skip_data: SkipData = False,
     accelerate_config: Annotated[Path | None, config_file_option("The job's Accelerate config file.")] = None,

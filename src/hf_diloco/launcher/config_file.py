@@ -20,25 +20,21 @@ from typing import Any
 import msgspec
 import yaml
 
+from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.job_options import JobOptions
+from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.launcher.job_options import NAMES, JobOptions
 
 SECTION = "diloco_config"
 
 _RUN_SETTINGS = {one.name: typing.get_type_hints(SyncerConfig)[one.name] for one in dataclasses.fields(SyncerConfig)}
 _LEARNER_SETTINGS = {
-    **dict.fromkeys(("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds"), float),
-    "distribute_data": bool,
-}
+    name: typing.get_type_hints(DiLoCoPlugin)[name]
+    for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds")
+} | {"distribute_data": bool}
 _OPTIONS = {**typing.get_type_hints(JobOptions), "token_file": Path}
 _TYPES = {**_RUN_SETTINGS, **_LEARNER_SETTINGS, **_OPTIONS}
-_ALIASES = {  # names of flags and of DiLoCoPlugin arguments
-    "num_epochs": "epochs",
-    "data_shards": "num_shards",
-    "heartbeat_timeout_seconds": "link_timeout_seconds",
-    "grace_seconds": "shutdown_seconds",
-}
+_ALIASES = {alias: name for name, aliases in NAMES.items() for alias in aliases} | {"num_epochs": "epochs"}
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
 
 
@@ -105,6 +101,28 @@ def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
     return found
 
 
+def resolve_defaults(paths: Sequence[Path], environment: Mapping[str, str]) -> dict[str, Any]:
+    """Return the values of omitted options: those of `job_defaults`, unless a variable overrides them.
+
+    Raises:
+        ConfigError: A config file is invalid, or a variable is not a number.
+    """
+    defaults = job_defaults(paths)
+    if environment.get(_variable("epochs")):
+        defaults.pop("total_steps", None)
+    # Each process reads these variables itself, so one that is set only for the learners does not affect the syncer.
+    for name in ("transport", "token_file"):
+        if environment.get(_variable(name)):
+            defaults.pop(name, None)
+    for name in ("epochs", "num_shards", "shutdown_seconds"):
+        if text := environment.get(_variable(name)):
+            try:
+                defaults[name] = _value_type(_TYPES[name])(text)
+            except ValueError:
+                raise ConfigError(Setting(_variable(name), text), " is not a number.") from None
+    return defaults
+
+
 def run_settings(defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Select the `SyncerConfig` fields from the result of `job_defaults`."""
     return {name: value for name, value in defaults.items() if name in _RUN_SETTINGS}
@@ -113,7 +131,7 @@ def run_settings(defaults: Mapping[str, Any]) -> dict[str, Any]:
 def learner_settings(path: Path | None) -> dict[str, str]:
     """Return the learner settings in a config file, as environment variables."""
     section = read_config_file(path).section if path else {}
-    return {f"HF_DILOCO_{name.upper()}": str(section[name]) for name in section.keys() & _LEARNER_SETTINGS.keys()}
+    return {_variable(name): str(section[name]) for name in section.keys() & _LEARNER_SETTINGS.keys()}
 
 
 def file_for_accelerate(path: Path) -> Path:
@@ -155,12 +173,20 @@ def _read_section(path: Path, sections: Iterable[yaml.Node]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
+def _variable(name: str) -> str:
+    return f"HF_DILOCO_{name.upper()}"
+
+
+def _value_type(annotation: Any) -> Any:
+    return typing.get_args(annotation)[0] if isinstance(annotation, types.UnionType) else annotation
+
+
 def _is_null(node: yaml.Node) -> bool:
     return isinstance(node, yaml.ScalarNode) and (node.tag.endswith(":null") or node.value.strip() in ("", "None"))
 
 
 def _convert(node: yaml.Node, annotation: Any, what: str) -> Any:
-    kind = typing.get_args(annotation)[0] if isinstance(annotation, types.UnionType) else annotation
+    kind = _value_type(annotation)
     expected = {int: "a whole number", float: "a number", bool: "true or false", str: "text", Path: "text"}[kind]
     if not isinstance(node, yaml.ScalarNode):
         raise ConfigError(f"{what} must be {expected}, not a list or mapping.")

@@ -11,6 +11,15 @@ from typing import Any
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport, split_address
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, DEFAULT_SHUTDOWN_SECONDS
+from hf_diloco.processes.guard import SHUTDOWN_VARIABLE
+
+# The options and run settings that have several names, as flags and as keys. Messages use the first name.
+NAMES = {
+    "num_shards": ("data_shards", "num_shards"),
+    "link_timeout_seconds": ("heartbeat_timeout_seconds", "link_timeout_seconds"),
+    "shutdown_seconds": ("shutdown_seconds", "grace_seconds"),
+}
+_MAX_PORT = 65535
 
 
 def _option(metavar: str, text: str, *, default: Any = None, shown: str | bool = False, **limits: int) -> Any:
@@ -54,7 +63,7 @@ class JobOptions:
         "SECONDS",
         "Time that a stopping learner gets to send its updates and save, before it is killed.",
         default=DEFAULT_SHUTDOWN_SECONDS,
-        shown=True,
+        shown=f"{SHUTDOWN_VARIABLE}, or {DEFAULT_SHUTDOWN_SECONDS:g}",
         min=0,
     )
     listen: str | None = _option(
@@ -76,7 +85,7 @@ class JobOptions:
         "NAME,...", "Log run-level metrics to Accelerate trackers, such as tensorboard, wandb or mlflow."
     )
     metrics_port: int | None = _option(
-        "PORT", "Serve Prometheus metrics on this port of the syncer's host.", min=1, max=65535
+        "PORT", "Serve Prometheus metrics on this port of the syncer's host.", min=1, max=_MAX_PORT
     )
 
     def __post_init__(self) -> None:
@@ -86,6 +95,8 @@ class JobOptions:
             raise ConfigError(Setting("shutdown_seconds", seconds), " must be a finite number of at least 0.")
         if self.epochs is not None and (not isinstance(self.epochs, int | float) or not 0 < self.epochs < math.inf):
             raise ConfigError(f"--epochs {self.epochs!r} must be a finite number above 0.")
+        if isinstance(self.metrics_port, int) and not 1 <= self.metrics_port <= _MAX_PORT:
+            raise ConfigError(Setting("metrics_port", self.metrics_port), f" must be between 1 and {_MAX_PORT}.")
         if self.listen is not None:
             split_address(self.listen, name="--listen", any_port=True)
 

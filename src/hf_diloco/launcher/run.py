@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.config import DiLoCoPlugin, choose_transport
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_settings
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
-from hf_diloco.launcher.config_file import job_defaults, run_settings
+from hf_diloco.launcher.config_file import resolve_defaults, run_settings
 from hf_diloco.launcher.epochs import store_epochs, stored_epochs
 from hf_diloco.launcher.instructions import advertised_address
 from hf_diloco.launcher.job_options import JobOptions
@@ -99,9 +99,9 @@ class Run:
         transport: str | None = None,
     ) -> None:
         config_files = [Path(path) for path in _as_list(accelerate_config)]
-        inherited = DiLoCoPlugin(syncer=None)
-        defaults = job_defaults(config_files)
-        defaults |= _without_none({"epochs": inherited.epochs, "num_shards": inherited.num_shards})
+        DiLoCoPlugin(syncer=None, transport=choose_transport(transport))  # validates the inherited variables
+        environment = {name: str(value) for name, value in (env or {}).items()}
+        defaults = resolve_defaults(config_files, os.environ | environment)
         settings = _explicit_settings(config)
         # either argument overrides the run length in the config file
         if epochs is not None or "total_steps" in settings:
@@ -140,7 +140,7 @@ class Run:
             max_restarts=job.max_restarts,
             grace_seconds=job.shutdown_seconds,
             listen=job.listen,
-            environment={name: str(value) for name, value in (env or {}).items()},
+            environment=environment,
         )
         self._variables = attach_variable(attach) | as_variables(num_ranks=self._plan.num_processes)
         self._backend: Backend = backend or LocalBackend()
