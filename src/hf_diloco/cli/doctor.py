@@ -108,7 +108,8 @@ def _network(address: str) -> Iterator[Finding]:
     try:
         speed = measure(host, port, token, _TIMEOUT_SECONDS)
     except (DiLoCoError, OSError, EOFError) as error:
-        yield "bandwidth", f"the measurement failed: {error}", "Check the network, and that the syncer still runs."
+        remedy = "The link may be too slow or saturated. Stop any learner on this machine, and measure again."
+        yield "bandwidth", f"the measurement failed: {error}", f"{remedy} Also check that the syncer still runs."
         return
     milliseconds = f"{1000 * speed.round_trip_seconds:.1f}"
     yield (
@@ -133,7 +134,7 @@ def _direct_route(host: str, port: int) -> Iterator[Finding]:
     try:
         socket.create_connection((host, port), timeout=_TIMEOUT_SECONDS).close()
     except ConnectionRefusedError:
-        remedy = "Check that the syncer is running with --listen 0.0.0.0:PORT, not 127.0.0.1."
+        remedy = "Check that the syncer is still running, and that it has --listen 0.0.0.0:PORT, not 127.0.0.1."
         yield "port", f"{ip} refuses connections to port {port}", remedy
     except OSError as error:
         remedy = f"Open it in the firewall of the syncer's machine. {_PROXY_HINT}"
@@ -177,8 +178,11 @@ def _clock(ahead_seconds: float) -> Finding:
 
 
 def _bandwidth(status: Status, up: float, down: float) -> Finding:
-    """Compare the measured bandwidth with the current traffic of the run's learners."""
+    """Compare the measured bandwidth with what the run's learners need."""
     *needs, early = network_of_learner(status)
+    if status.is_behind and status.effective_sync_every and status.sync_every:
+        # The current traffic is what the links allow, which is less than the configured merge interval needs.
+        needs = [rate * status.effective_sync_every / status.sync_every for rate in needs]
     found = f"{decimal(int(up))}/s up, {decimal(int(down))}/s down"
     if any(needs):
         found += f"; a learner of this run needs {decimal(int(needs[0]))}/s and {decimal(int(needs[1]))}/s{early}"

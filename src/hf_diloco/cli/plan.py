@@ -186,9 +186,10 @@ def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
     config = needs.config
     ranks = {"nproc_per_learner": num_ranks} if num_ranks > 1 else {}
     flags = as_flags({"num_learners": needs.num_learners, **ranks, **needs.chosen_settings, **given})
+    fragments = "1 fragment," if needs.layout.num_fragments == 1 else f"{needs.layout.num_fragments} fragments, each"
     return (
-        f"Recommended: {needs.layout.num_fragments} fragments, each merged every {config.sync_every} steps in "
-        f"{config.wire_format}.\n  hf-diloco launch {' '.join(flags)} train.py"
+        f"Recommended: {fragments} merged every {config.sync_every} steps in {config.wire_format}.\n"
+        f"  hf-diloco launch {' '.join(flags)} train.py"
     )
 
 

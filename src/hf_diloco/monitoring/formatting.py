@@ -34,11 +34,11 @@ def plain_lines(status: StatusLike) -> list[str]:
     details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
     data = [tokens_line(status), *coverage_lines(status), *source_lines(status), overlap_line(status)]
-    return _below_headline(status, [*details, *learners, departed_line(status), *data])
+    return wrap_lines(_below_headline(status, [*details, *learners, departed_line(status), *data]))
 
 
 def brief_lines(status: Status) -> list[str]:
-    """Format the run's progress as plain text, with totals in place of the learners that are training normally."""
+    """Format the run's progress as unwrapped lines, with totals in place of the learners that are training normally."""
     training = [learner for learner in status.learners if learner.state == "training"]
     totals = [f"{len(training)} learner{'s' * (len(training) > 1)} training"] if training else []
     if losses := [value for learner in training if (value := number(learner.loss)) is not None]:
@@ -52,7 +52,11 @@ def brief_lines(status: Status) -> list[str]:
 
 def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
     headline = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
-    lines = [" · ".join(headline), *(f"  {line}" for line in (*details, *waste_lines(status)) if line)]
+    return [" · ".join(headline), *(f"  {line}" for line in (*details, *waste_lines(status)) if line)]
+
+
+def wrap_lines(lines: Iterable[str]) -> list[str]:
+    """Break long lines, and indent their continuations."""
     wrapper = textwrap.TextWrapper(_MAX_COLUMNS, subsequent_indent="    ", break_on_hyphens=False)
     return [part for line in lines for part in wrapper.wrap(line)]
 

@@ -91,8 +91,8 @@ def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "
             raise AuthenticationError(
                 f"The certificate of the server at {where} does not match the auth token: it is not this run's syncer, "
                 "or the token is outdated. Check the address (HF_DILOCO_SYNCER) and copy the file `token` from the "
-                "syncer's run directory again (HF_DILOCO_TOKEN_FILE). If both are correct, the connection is being "
-                "intercepted, for example by a proxy."
+                "syncer's run directory again (--token-file or HF_DILOCO_TOKEN_FILE). If both are correct, the "
+                "connection is being intercepted, for example by a proxy."
             )
         return secured
     except TimeoutError:
