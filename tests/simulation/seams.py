@@ -21,6 +21,7 @@ import warnings
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+import datasets
 import fsspec
 from greenlet import getcurrent
 
@@ -83,12 +84,23 @@ def install() -> None:
     replace("cli.syncer:_logging_to", lambda *_: contextlib.nullcontext())
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
     replace("processes.heartbeat:_MainThreadProbe", lambda: None)  # inspects the native thread
+    # `interleave_datasets` prefetches from its sources in a thread pool.
+    datasets.iterable_dataset.concurrent = SimpleNamespace(
+        futures=_like(concurrent.futures, ThreadPoolExecutor=threads.InlineExecutor)
+    )
     fsspec.register_implementation("simulated", StoreFileSystem)
     sys.addaudithook(audit)
+    sys.addaudithook(_report_real_thread)
     logging.basicConfig(handlers=[_Log()], force=True)
     logging.getLogger("hf_diloco").setLevel(logging.INFO)
     logging.captureWarnings(True)
     warnings.simplefilter("always", UserWarning)
+
+
+def _report_real_thread(event: str, _: object) -> None:
+    """Fail a seed that starts a real thread. Virtual time does not wait for one, so load would change the result."""
+    if event.startswith("_thread.start_") and (process := current_process()) is not None:
+        scheduler.fail(f"crash: {process.name} started a real thread. Replace it in tests/simulation/seams.py.")
 
 
 def _substitutes() -> dict[object, object]:

@@ -6,6 +6,7 @@ import queue
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from greenlet import getcurrent
@@ -172,10 +173,7 @@ class Executor:
         def work() -> None:
             if previous is not None:
                 previous.join()
-            try:
-                future.set_result(function(*args, **kwargs))
-            except Exception as error:
-                future.set_exception(error)
+            _complete(future, partial(function, *args, **kwargs))
 
         self._last = Thread(work)
         self._last.start()
@@ -184,6 +182,22 @@ class Executor:
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if wait and self._last is not None:
             self._last.join()
+
+
+class InlineExecutor(Executor):
+    """Runs each function at once, so that its caller never waits, not even in the finalizer of a generator."""
+
+    def submit(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        _complete(future, partial(function, *args, **kwargs))
+        return future
+
+
+def _complete(future: Future[Any], function: Callable[[], Any]) -> None:
+    try:
+        future.set_result(function())
+    except Exception as error:
+        future.set_exception(error)
 
 
 def wait_for_futures(futures: Iterable[Future[Any]], timeout: float | None = None) -> None:
