@@ -93,11 +93,13 @@ def ablation(setup: Setup, **settings: Any) -> Setup:
     return replace(setup, settings=shared | setup.settings | settings)
 
 
+PRESET_LR = 5e-4  # the best rate of data-parallel training
+PRESETS = [Setup("llama-1m", 4), Setup("llama-1m", 4, {"preset": "low-bandwidth"})]
 TRAFFIC = [
     Setup("llama-1m", 4, settings)
     for settings in (
-        RDA,
         {},
+        RDA,
         {"sync_every": 24},
         {"preset": "paper"},
         {"preset": "low-bandwidth"},
@@ -156,10 +158,14 @@ def loss_cell(runs: list[Result], note: str = "") -> str:
     return f"{text} ({', '.join(notes)})" if notes else text
 
 
-def tuned_cell(results: Results, setup: Setup) -> str:
-    """Format the loss at the best learning rate, which is marked with `*` until both of its neighbors were tried."""
-    runs = results.best(setup)
-    return loss_cell(runs, f"{runs[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")) if runs else "-"
+def best_rate(results: Results, setup: Setup) -> str:
+    """Format the best learning rate, which is marked with `*` until both of its neighbors were tried."""
+    return f"{results.best(setup)[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")
+
+
+def with_seeds_of(runs: list[Result], others: list[Result]) -> list[Result]:
+    """Return the runs whose seed also occurs in ``others``."""
+    return [run for run in runs if run.seed in {other.seed for other in others}]
 
 
 def change_cell(runs: list[Result], baseline: list[Result]) -> str:
@@ -179,6 +185,15 @@ def megabytes(run: Result) -> float:
     return (run.payload_bytes + run.message_bytes) / 1e6
 
 
+def traffic_row(setup: Setup, runs: list[Result], baseline: list[Result], note: str = "") -> dict[str, str]:
+    return {
+        "Settings": f"`{flags(setup)}`" if setup.settings else "None",
+        "Loss": loss_cell(runs, note),
+        "Change": change_cell(runs, baseline),
+        "Traffic": f"{megabytes(runs[0]):,.1f} MB",
+    }
+
+
 def markdown(rows: list[dict[str, str]]) -> str:
     if not rows:
         return ""
@@ -192,7 +207,8 @@ def tables(results: Results) -> dict[str, str]:
     for label, setup in COMPARISONS.items():
         baseline = baseline_of(setup)
         if (theirs := results.best(baseline)) and (ours := results.at(setup, theirs[0].lr)):
-            cells = {"hf-diloco": loss_cell(ours), "Data-parallel": tuned_cell(results, baseline)}
+            ours, theirs = with_seeds_of(ours, theirs), with_seeds_of(theirs, ours)
+            cells = {"hf-diloco": loss_cell(ours), "Data-parallel": loss_cell(theirs, best_rate(results, baseline))}
             rows["tasks"].append({"Run": label, "Change": change_cell(ours, theirs)} | cells)
     for label, setup in MUON_ATTEMPTS.items():
         ours, theirs = (results.at(one, MUON_LR)[:1] for one in (with_four_fragments(setup), baseline_of(setup)))
@@ -202,13 +218,13 @@ def tables(results: Results) -> dict[str, str]:
         runs = {name: results.at(with_four_fragments(setup, **one), lr)[:1] for name, one in BOOSTS.items()}
         if any(runs.values()):
             rows["boost"].append({"Run": f"{label} ({lr:g})"} | {name: loss_cell(one) for name, one in runs.items()})
+    rows["preset"] = [
+        traffic_row(setup, runs, results.at(PRESETS[0], PRESET_LR))
+        for setup in PRESETS
+        if (runs := results.at(setup, PRESET_LR))
+    ]
     rows["traffic"] = [
-        {
-            "Settings": f"`{flags(setup)}`" if setup.settings else "None",
-            "Loss": tuned_cell(results, ablation(setup)),
-            "Change": change_cell(runs, results.best(ablation(TRAFFIC[0]))),
-            "Traffic": f"{megabytes(runs[0]):,.1f} MB",
-        }
+        traffic_row(setup, runs[:1], results.best(ablation(TRAFFIC[0]))[:1], best_rate(results, ablation(setup)))
         for setup in TRAFFIC
         if (runs := results.best(ablation(setup)))
     ]
@@ -228,7 +244,7 @@ def plot(results: Results, path: Path) -> None:
 
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
     figure, axis = plt.subplots(figsize=(8, 4.6), layout="constrained")
-    for setup, marker in zip(TRAFFIC, "so^xD+v<", strict=True):
+    for setup, marker in zip(TRAFFIC, "os^xD+v<", strict=True):
         if (runs := results.best(ablation(setup))) and setup.settings.get("preset") != "paper":
             axis.plot(megabytes(runs[0]), runs[0].loss, marker, fillstyle="none", label=flags(setup) or "no other flag")
     if runs := results.best(baseline_of(TRAFFIC[0])):
@@ -248,6 +264,7 @@ def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds
     fixed = [(with_four_fragments(setup, **one), lr) for setup, lr in STEP_LENGTHS.values() for one in BOOSTS.values()]
     fixed += [(make(setup), MUON_LR) for setup in MUON_ATTEMPTS.values() for make in (with_four_fragments, baseline_of)]
     fixed += CLASSIFIER_ATTEMPTS
+    fixed += [(setup, PRESET_LR) for setup in PRESETS]
     tuned = [setup for setup in tuned if re.search(pattern, setup.name)]
     fixed = [(setup, lr) for setup, lr in fixed if re.search(pattern, setup.name)]
     compared = [setup for setup in COMPARISONS.values() if re.search(pattern, setup.name)]
