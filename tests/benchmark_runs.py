@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,7 +27,7 @@ def run_benchmark(
     If `may_miss_target` is set, exit code 1 is also accepted. A benchmark returns it when it misses its performance
     target.
     """
-    script, *arguments = command.split()
+    script, *arguments = shlex.split(command)
     (path,) = BENCHMARKS.glob(f"*/{script}")
     words = [sys.executable, *python_options.split(), path, *arguments]
     process = Process(words, directory / "log", environment, directory=directory)

@@ -1,7 +1,8 @@
-"""Tests that the race's figures follow from its curves, and that the manual matches the recorded results."""
+"""Tests that the race is fair, and that the manual matches its recorded results."""
 
 import importlib
 import re
+from collections import Counter
 
 import pytest
 from benchmark_runs import BENCHMARKS
@@ -15,30 +16,48 @@ def race(monkeypatch):
     return importlib.import_module("race")
 
 
-def run_of(race, final_loss, seconds):
-    return race.Result(race.Entry("DDP", {}, "slow", 200, 1), [(0, 5.0), (10, 3.0), (seconds, final_loss)], 0)
+@pytest.fixture
+def recorded(race):
+    return race.read_results(BENCHMARKS / "network/race_results.jsonl")
 
 
-def test_time_to_a_loss_is_interpolated(race):
-    assert [run_of(race, 1.0, 30).seconds_to(loss) for loss in (4.0, 2.0, 1.0)] == [5, 20, 30]
+def result_of(race, entry, final_loss, seconds=10.0):
+    return race.Result(entry, [(0.0, 5.0), (seconds, final_loss)], 3_000_000, 400, 5e-4)
 
 
-@pytest.mark.parametrize(
-    ("runs", "cell"),
-    [
-        ([(2.0, 20), (2.0, 30), (2.5, 40)], "30 s"),
-        ([(2.5, 20), (2.0, 30), (2.0, 40)], "> 30 s"),
-        ([(2.5, 20)], "> 20 s"),
-        ([], "-"),
-    ],
-)
-def test_median_is_a_lower_bound_if_a_run_that_fell_short_could_raise_it(race, runs, cell):
-    assert race.time_cell([(run_of(race, *run), 2.0) for run in runs]) == cell
+@pytest.mark.parametrize("best_rank", [16, 32])
+def test_tuning_keeps_the_last_change_only_if_it_helps(race, best_rank):
+    def measure(entry):
+        assert entry.seed not in race.SEEDS
+        return result_of(race, entry, abs(entry.settings["rank"] - best_rank) + 1 - entry.settings["learning_rate"])
+
+    assert race.tune("PowerSGD", 200, measure) == {"rank": best_rank, "learning_rate": 2e-3}
 
 
-def test_docs_match_the_recorded_results(race):
-    results = [
-        one for one in race.read_results(BENCHMARKS / "network/race_results.jsonl") if one.entry.seed in race.SEEDS
+def test_table_compares_runs_of_the_same_seed(race):
+    runs = [("DDP bf16", 1, 2.0, 60), ("DDP bf16", 2, 4.0, 80), ("LocalSGD", 1, 2.2, 30)]
+    results = [result_of(race, race.Entry(system, {}, 200, seed), *end) for system, seed, *end in runs]
+    assert race.table(results).splitlines()[2:] == [
+        "| DDP bf16 |  | 70.0 (60.0 to 80.0) | 3.000 (2.000 to 4.000) | +0.0 % | 3 MB |",
+        "| LocalSGD |  | 30.0 (30.0 to 30.0) | 2.200 (2.200 to 2.200) | +10.0 % | 3 MB |",
     ]
+
+
+def test_every_system_raced_with_the_best_of_four_tuning_runs(race, recorded):
+    tuning = [one for one in recorded if one.entry.seed == race.TUNING_SEED]
+    assert Counter(one.entry.system for one in tuning) == dict.fromkeys(race.SYSTEMS, 4)
+    for system in race.SYSTEMS:
+        best = min((one for one in tuning if one.entry.system == system), key=lambda one: one.final_loss)
+        seeds = [one.entry.seed for one in race.by_label(recorded)[system] if one.entry.settings == best.entry.settings]
+        assert sorted(seeds) == [race.TUNING_SEED, *race.SEEDS]
+
+
+def test_every_run_had_the_same_tokens_and_schedule(recorded):
+    assert {one.num_batches for one in recorded} == {400}
+    for one in recorded:
+        assert one.mean_learning_rate == pytest.approx(one.entry.settings["learning_rate"] / 2, rel=0.03), one.entry
+
+
+def test_docs_match_the_recorded_results(race, recorded):
     shown = re.search(r"<!-- table: race -->\n((?:\|.*\n)*)", (race.DOCS / "benchmarks.md").read_text("utf-8"))
-    assert shown[1] == f"{race.table(results)}\n"
+    assert shown[1] == f"{race.table([one for one in recorded if one.entry.seed in race.SEEDS])}\n"

@@ -1,68 +1,53 @@
-"""Measure how long DDP, PowerSGD, LocalSGD, torchft's DiLoCo and hf-diloco take to reach DDP's final loss.
+"""Measure the time and the final loss of DDP, PowerSGD, LocalSGD, torchft's DiLoCo and hf-diloco on equal tokens.
 
     python benchmarks/network/race.py --peer-python VENV/bin/python [--seeds 1 2 3] [--docs]
     python benchmarks/network/race.py --report       # print the table of the recorded results
-    python benchmarks/network/race.py --systems LocalSGD --scenarios slow --seeds 0 --set interval=20    # try a setting
 
-Two machines train the model of examples/pretrain_clm.py on the same number of tokens, at the same learning rate. Each
-is a network namespace with one training thread. Needs root, gcc, iproute2 and two idle cores. VENV has torchft, torch
-and Transformers, and --docs needs matplotlib. Results are appended to a file, so an interrupted command can be resumed.
+Two machines train the model of examples/pretrain_clm.py. Each is a network namespace with one training thread, behind
+its own link of 100 Mbit/s. So is the third host, which runs the syncer or torchft's lighthouse. A round trip between
+any two hosts takes 50 ms. Needs root, gcc, iproute2 and two idle cores. VENV has torchft, torch and Transformers, and
+--docs needs matplotlib. Results are appended to a file, so an interrupted command can be resumed.
 
-The clock starts at the first step. Machine 0 saves its weights every 20 steps, and they are evaluated after the run.
-The time to a loss is interpolated between these snapshots. A system that ends above that loss would need more tokens,
-so the time of its run is shown as a lower bound. The order of the systems alternates between seeds.
+Every system first gets four tuning runs on seed 0: three learning rates, and then one other change to the best of these
+runs. It races with the settings that gave the lowest loss. The peers are synchronous, so their loss does not depend on
+the link, and they are tuned on unlimited links to save time. hf-diloco is tuned on the links of the race.
 
-In the scenario with faults, machine 0 runs at half speed. Machine 1 is killed after 10 s and started again 10 s later.
-DDP, PowerSGD and LocalSGD then resume from a checkpoint that is at most 20 steps old.
+The clock starts at the first step, and stops when machine 0 has the final model. That machine saves its weights every
+20 steps, and they are evaluated after the run. The order of the systems alternates between seeds.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
 import json
 import os
 import re
 import statistics
 import sys
-from dataclasses import asdict, dataclass
+from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from race_runs import SCENARIOS, Entry, run
+from race_runs import LINK, Entry, Result, run
+
+Settings = dict[str, Any]
 
 DOCS = Path(__file__).parents[2] / "docs"
-SEEDS = [1, 2, 3]
-TITLES = {"fast": "Fast link", "slow": "100 Mbit/s, 50 ms", "faults": "The same with faults"}
-# torchft's settings come from three tries on seed 0, which the results file lists. The other peers are limited by
-# latency: a higher rank costs PowerSGD no round trip, and LocalSGD needs several for each tensor that it averages.
-SETTINGS: dict[str, dict[str, Any]] = {
-    "DDP": {},
-    "PowerSGD": {"rank": 16},
-    "LocalSGD": {"interval": 50},
-    "torchft": {"interval": 16, "delay": 2, "alpha": 0.5, "lr": 1.0, "momentum": 0.5},
-    "hf-diloco": {},
+TUNING_SEED, SEEDS = 0, [1, 2, 3]
+BASELINE = "DDP bf16"
+LEARNING_RATES = (5e-4, 1e-3, 2e-3)
+# The initial settings of each system, and the change that its last tuning run tries.
+SYSTEMS: dict[str, tuple[Settings, Settings]] = {
+    "DDP fp32": ({}, {"learning_rate": 1.4e-3}),
+    "DDP bf16": ({}, {"learning_rate": 1.4e-3}),
+    "PowerSGD": ({"rank": 16}, {"rank": 32}),
+    "LocalSGD": ({"interval": 50}, {"interval": 20}),
+    "torchft": ({"interval": 16, "delay": 2, "alpha": 0.5, "momentum": 0.5}, {"interval": 8}),
+    "hf-diloco": ({}, {"sync_every": 8}),
 }
-
-
-@dataclass(frozen=True)
-class Result:
-    """The measurements of one run."""
-
-    entry: Entry
-    curve: list[tuple[float, float]]  # seconds and held-out loss
-    num_bytes: int  # across the path in both directions, including packet headers
-
-    @property
-    def final_loss(self) -> float:
-        return self.curve[-1][1]
-
-    def seconds_to(self, loss: float) -> float:
-        """Return when the curve first reaches a loss, or when it ends if it never does."""
-        for (began, before), (ended, after) in itertools.pairwise(self.curve):
-            if after <= loss < before:
-                return began + (ended - began) * (before - loss) / (before - after)
-        return self.curve[-1][0]
+# hf-diloco also races with this change to its tuned settings, to show how much of its result is due to its merge rule.
+ABLATION: Settings = {"merge": "rda"}
 
 
 def read_results(path: Path) -> list[Result]:
@@ -70,83 +55,103 @@ def read_results(path: Path) -> list[Result]:
     return [Result(**record | {"entry": Entry(**record["entry"])}) for record in records]
 
 
-def paired(results: list[Result], system: str, scenario: str) -> list[tuple[Result, float]]:
-    """Return a system's runs with its chosen settings, each with DDP's final loss on the same seed."""
-    runs = [one for one in results if one.entry.scenario == scenario]
-    targets = {one.entry.seed: one.final_loss for one in runs if one.entry.system == "DDP"}
-    chosen = [one for one in runs if (one.entry.system, one.entry.settings) == (system, SETTINGS[system])]
-    return [(one, targets[one.entry.seed]) for one in chosen if one.entry.seed in targets]
+def tune(system: str, steps: int, measure: Callable[[Entry], Result]) -> Settings:
+    """Return the settings with the lowest final loss among a system's tuning runs."""
+
+    def loss(settings: Settings) -> float:
+        return measure(Entry(system, settings, steps, TUNING_SEED)).final_loss
+
+    initial, change = SYSTEMS[system]
+    best = min((initial | {"learning_rate": rate} for rate in LEARNING_RATES), key=loss)
+    return min(best, best | change, key=loss)
 
 
-def time_cell(runs: list[tuple[Result, float]]) -> str:
-    """Format the median time to the target. It is a lower bound if it could change with the runs that fell short."""
-    if not runs:
-        return "-"
-    seconds = [one.seconds_to(target) for one, target in runs]
-    reached = [one.seconds_to(target) if one.final_loss <= target else float("inf") for one, target in runs]
-    median = statistics.median(seconds)
-    return f"{'> ' if statistics.median(reached) > median else ''}{median:.0f} s"
+def by_label(results: list[Result]) -> dict[str, list[Result]]:
+    """Group the runs into the rows of the table, in the order of SYSTEMS."""
+    groups: dict[str, list[Result]] = {}
+    for one in sorted(results, key=lambda one: (list(SYSTEMS).index(one.entry.system), one.entry.label)):
+        groups.setdefault(one.entry.label, []).append(one)
+    return groups
 
 
 def table(results: list[Result]) -> str:
-    """Return the median times, and the final loss and traffic on the slow link, as Markdown."""
-    rows = [["System", *TITLES.values(), "Final loss", "Traffic"], ["---", *["--:"] * (len(TITLES) + 2)]]
-    for system in SETTINGS:
-        row = [system, *(time_cell(paired(results, system, scenario)) for scenario in TITLES)]
-        if runs := paired(results, system, "slow"):
-            change = statistics.mean(one.final_loss / target - 1 for one, target in runs)
-            row += [f"{100 * change:+.1f} %", f"{statistics.median(one.num_bytes for one, _ in runs) / 1e6:,.0f} MB"]
-        rows.append(row + ["-"] * (len(rows[0]) - len(row)))
+    """Return each system's mean time, loss and traffic as Markdown. Differences are between runs of the same seed."""
+    baseline = {one.entry.seed: one.final_loss for one in results if one.entry.system == BASELINE}
+    rows = [
+        ["System", "Settings", "Seconds (range)", "Final loss (range)", f"Loss against {BASELINE}", "Traffic"],
+        ["---", "---", *["--:"] * 4],
+    ]
+    for runs in by_label(results).values():
+        changes = [one.final_loss / baseline[one.entry.seed] - 1 for one in runs if one.entry.seed in baseline]
+        row = [
+            runs[0].entry.system,
+            ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in runs[0].entry.settings.items()),
+            _mean_and_range([one.seconds for one in runs], ".1f"),
+            _mean_and_range([one.final_loss for one in runs], ".3f"),
+            f"{100 * statistics.mean(changes):+.1f} %" if changes else "-",
+            f"{statistics.mean(one.num_bytes for one in runs) / 1e6:,.0f} MB",
+        ]
+        rows.append(row)
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
+def _mean_and_range(values: list[float], style: str) -> str:
+    return f"{statistics.mean(values):{style}} ({min(values):{style}} to {max(values):{style}})"
+
+
 def plot(results: list[Result], path: Path) -> None:
-    """Plot the median times as bars, one panel for each scenario."""
+    """Plot the held-out loss against time, with one line for each system and seed."""
     import matplotlib.pyplot as plt
 
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race"})
-    figure, axes = plt.subplots(1, len(TITLES), figsize=(9, 2.9), sharex=True, sharey=True, layout="constrained")
-    for axis, (scenario, title) in zip(axes, TITLES.items(), strict=True):
-        for system in reversed(SETTINGS):
-            runs = paired(results, system, scenario)
-            seconds, label = statistics.median(one.seconds_to(target) for one, target in runs), time_cell(runs)
-            color = "#1f6feb" if system == "hf-diloco" else "#8c959f"
-            bar = axis.barh(system, seconds, color=color, edgecolor=color, fill=not label.startswith(">"))
-            axis.bar_label(bar, [label], padding=3)
-        axis.set_title(title, loc="left", fontsize="medium")
-        axis.spines[["top", "right"]].set_visible(False)
-        axis.margins(x=0.25)
-    figure.supxlabel("Seconds to reach DDP's final loss. An empty bar ended above that loss.", fontsize="medium")
+    figure, axis = plt.subplots(figsize=(9, 3.6), layout="constrained")
+    for index, runs in enumerate(by_label(results).values()):
+        for number, one in enumerate(runs):
+            label = None if number else one.entry.label
+            axis.plot(*zip(*one.curve, strict=True), "o-", markevery=[-1], color=f"C{index}", linewidth=1, label=label)
+    lowest = min(one.final_loss for one in results)
+    axis.set(xlabel="Seconds since the first step", ylabel="Held-out loss", xlim=0, ylim=(0.97 * lowest, 1.5 * lowest))
+    axis.set_title("Equal tokens across 100 Mbit/s and 50 ms, one line for each seed", loc="left", fontsize="medium")
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.legend(frameon=False, ncols=2)
     figure.savefig(path, metadata={"Date": None})
 
 
 def run_missing(options: argparse.Namespace) -> None:
-    changes = {name: json.loads(value) for name, _, value in (text.partition("=") for text in options.set)}
+    def measure(entry: Entry) -> Result:
+        for result in read_results(options.results):
+            if result.entry == entry:
+                return result
+        link = None if entry.seed == TUNING_SEED and entry.system != "hf-diloco" else LINK
+        result = run(entry, link, options.peer_python and options.peer_python.absolute())
+        traffic = f"{result.num_bytes / 1e6:.0f} MB, {result.num_batches} batches"
+        print(f"{entry}: loss {result.final_loss:.3f} after {result.seconds:.1f} s, {traffic}", flush=True)
+        with options.results.open("a") as file:
+            print(json.dumps(asdict(result)), file=file)
+        return result
+
+    tuned = {system: tune(system, options.steps, measure) for system in options.systems}
+    entrants = list(tuned.items())
+    if "hf-diloco" in tuned:
+        entrants.append(("hf-diloco", tuned["hf-diloco"] | ABLATION))
     for index, seed in enumerate(options.seeds):
-        for scenario, system in itertools.product(options.scenarios, options.systems[:: -1 if index % 2 else 1]):
-            entry = Entry(system, SETTINGS[system] | changes, scenario, options.steps, seed)
-            if entry in [one.entry for one in read_results(options.results)]:
-                continue
-            result = Result(entry, *run(entry, options.peer_python and options.peer_python.absolute()))
-            seconds, loss = result.curve[-1]
-            print(f"{entry}: loss {loss:.3f} after {seconds:.1f} s, {result.num_bytes / 1e6:.0f} MB", flush=True)
-            with options.results.open("a") as file:
-                print(json.dumps(asdict(result)), file=file)
+        for system, settings in entrants[:: -1 if index % 2 else 1]:
+            measure(Entry(system, settings, options.steps, seed))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--systems", nargs="+", choices=SETTINGS, default=list(SETTINGS))
-    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS, help="without a value, only tune")
     parser.add_argument("--steps", type=int, default=200)
-    parser.add_argument("--set", nargs="+", default=[], metavar="NAME=JSON", help="change settings of the systems")
     parser.add_argument("--peer-python", type=Path, help="a Python with torchft")
     parser.add_argument("--results", type=Path, default=Path(__file__).with_name("race_results.jsonl"))
     parser.add_argument("--report", action="store_true", help="do not train")
     parser.add_argument("--docs", action="store_true", help="update the table of docs/benchmarks.md and the plot")
     parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if TUNING_SEED in options.seeds:
+        parser.error(f"Seed {TUNING_SEED} is reserved for tuning. Choose other --seeds.")
     if not options.report:
         if "torchft" in options.systems and not options.peer_python:
             parser.error("torchft needs --peer-python. To leave it out, name the other --systems.")

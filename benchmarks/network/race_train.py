@@ -19,12 +19,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, get_linear_schedule_with_warmup
 
 BLOCK_SIZE, BATCH_SIZE, NUM_MACHINES = 128, 4, 2
-LEARNING_RATE, WARMUP_STEPS = 1e-3, 20
-SNAPSHOT_STEPS = CHECKPOINT_STEPS = 20
+WARMUP_STEPS = SNAPSHOT_STEPS = 20
 _NUM_HELD_OUT = 64
 _TEXT_BYTES = 2_000_000
 _NUM_TORCHFT_FRAGMENTS = 2
@@ -54,21 +54,18 @@ class Machine:
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
         self.model = make_model(options.seed)
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), LEARNING_RATE, weight_decay=0.0, fused=True)
+        learning_rate = options.settings["learning_rate"]
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), learning_rate, weight_decay=0.0, fused=True)
         blocks, _ = load_blocks()
         self.blocks = blocks[torch.randperm(len(blocks))]
-        self._num_steps = 0
+        self.learning_rates: list[float] = []  # of each step so far
 
     def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
-        """Run the forward pass. A slow machine then sleeps for about the time of a whole step."""
-        if self._num_steps % SNAPSHOT_STEPS == 0:
+        """Run the forward pass, after a snapshot if one is due."""
+        if len(self.learning_rates) % SNAPSHOT_STEPS == 0:
             self.snapshot()
-        self._num_steps += 1
-        started = time.thread_time()
-        loss = model(input_ids=batch, labels=batch).loss
-        if self.options.slow:
-            time.sleep(3 * (time.thread_time() - started))  # the backward pass takes twice as long as the forward pass
-        return loss
+        self.learning_rates.append(self.optimizer.param_groups[0]["lr"])
+        return model(input_ids=batch, labels=batch).loss
 
     def snapshot(self) -> None:
         if self.options.machine == 0:
@@ -86,15 +83,12 @@ def train_with_accelerate(machine: Machine, settings: dict[str, Any]) -> None:
         handlers = [DistributedDataParallelKwargs(comm_hook=hook, comm_state_option=state, bucket_cap_mb=100)]
     accelerator = Accelerator(cpu=True, kwargs_handlers=handlers)
     loader = DataLoader(machine.blocks[: machine.options.steps * NUM_MACHINES * BATCH_SIZE], BATCH_SIZE)
-    num_warmup_steps = WARMUP_STEPS * accelerator.num_processes
+    num_warmup_steps = WARMUP_STEPS * NUM_MACHINES  # a prepared scheduler counts the batches of all machines
     scheduler = get_linear_schedule_with_warmup(machine.optimizer, num_warmup_steps, len(loader))
     model, optimizer, scheduler, loader = accelerator.prepare(machine.model, machine.optimizer, scheduler, loader)
-    stateful, checkpoint, step = (model, optimizer, scheduler), Path("checkpoint"), 0
-    if checkpoint.exists():
-        step, states = torch.load(checkpoint)
-        for target, state in zip(stateful, states, strict=True):
-            target.load_state_dict(state)
-        loader = accelerator.skip_first_batches(loader, step)
+    if system == "DDP bf16":
+        # PyTorch refuses a hook of this name without NCCL, although gloo can sum bf16 too.
+        model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
     with LocalSGD(accelerator, model, settings["interval"]) if system == "LocalSGD" else nullcontext() as local_sgd:
         for batch in loader:
             accelerator.backward(machine.loss(model, batch))
@@ -102,11 +96,8 @@ def train_with_accelerate(machine: Machine, settings: dict[str, Any]) -> None:
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-            step += 1
             if local_sgd:
                 local_sgd.step()
-            if accelerator.num_processes > 1 and accelerator.is_main_process and step % CHECKPOINT_STEPS == 0:
-                torch.save((step, [source.state_dict() for source in stateful]), checkpoint)
 
 
 def train_with_torchft(machine: Machine, settings: dict[str, Any]) -> None:
@@ -117,7 +108,7 @@ def train_with_torchft(machine: Machine, settings: dict[str, Any]) -> None:
     model, optimizer, options = machine.model, machine.optimizer, machine.options
     layers = model.model.layers
     parts = [nn.ModuleList([model.model.embed_tokens, *layers[:2]]), nn.ModuleList([*layers[2:], model.model.norm])]
-    outer = [torch.optim.SGD(part.parameters(), settings["lr"], settings["momentum"], nesterov=True) for part in parts]
+    outer = [torch.optim.SGD(part.parameters(), 1.0, settings["momentum"], nesterov=True) for part in parts]
 
     def load(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
@@ -144,7 +135,7 @@ def train_with_torchft(machine: Machine, settings: dict[str, Any]) -> None:
             if step >= options.steps and offset == 0:
                 break
             factor = min(step / WARMUP_STEPS, (options.steps - step) / max(options.steps - WARMUP_STEPS, 1))
-            optimizer.param_groups[0]["lr"] = LEARNING_RATE * max(factor, 0)
+            optimizer.param_groups[0]["lr"] = settings["learning_rate"] * max(factor, 0)
             machine.loss(model, batches[manager.current_step() * steps_per_sync + offset]).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
@@ -157,12 +148,13 @@ def main() -> None:
     parser.add_argument("settings", type=json.loads)
     for name in ("machine", "steps", "seed"):
         parser.add_argument(f"--{name}", type=int, required=True)
-    parser.add_argument("--slow", action="store_true")
     options = parser.parse_args()
     machine = Machine(options)
     (train_with_torchft if options.system == "torchft" else train_with_accelerate)(machine, options.settings)
     machine.snapshot()
-    Path(f"finished-{options.machine}").touch()
+    path = Path(f"rates-{options.machine}.partial")
+    path.write_text(json.dumps(machine.learning_rates))
+    path.rename(path.with_suffix(".json"))
 
 
 if __name__ == "__main__":
