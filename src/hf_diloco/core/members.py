@@ -35,6 +35,7 @@ class HeldFragment:
     merged_update: str | None = None  # id of the learner's last merged update
     merged_version: Version | None = None  # the version that it was merged into
     num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
+    num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
 
     @property
     def awaits_merge(self) -> bool:

@@ -355,7 +355,7 @@ class Rounds:
             member.hold(message.fragment_index, message.version)
             member.applied_at = now
             if not message.keeps_local:
-                held.num_tokens_applied = self._shares.num_tokens[message.fragment_index]
+                held.num_tokens_applied = held.num_tokens_in_flight  # later merges are not in this version
             if message.version == self.current[message.fragment_index] and member.progressed_at is not None:
                 self._pace.sync_seconds.add(now - self._closed_at[message.fragment_index])
 
@@ -491,6 +491,7 @@ class Rounds:
                 is_offer = previous is None and not held.was_offered
                 recipients.setdefault((index, base, is_offer), []).append(member.learner_id)
                 held.in_flight = self.current[index]
+                held.num_tokens_in_flight = self._shares.num_tokens[index]
                 held.is_full_in_flight = not held.accepts_difference(previous)
                 held.was_offered = True
                 held.full_needed = False
