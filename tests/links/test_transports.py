@@ -273,6 +273,26 @@ def test_speed_test_fails_if_a_stream_is_reset(is_upload):
         speed_test._transfer([stream], pool, is_upload=is_upload)
 
 
+def test_speed_test_pauses_an_upload_for_its_confirmations():
+    blocks, is_full = [], threading.Event()
+
+    def write(block):
+        if stream.shut_down.called:
+            raise BrokenPipeError
+        blocks.append(block)
+        if len(blocks) == speed_test._MAX_UNCONFIRMED_BLOCKS:
+            is_full.set()
+
+    def read(_size):
+        assert is_full.wait(DEADLINE_SECONDS)
+        raise ConnectionResetError
+
+    stream = mock.Mock(write=write, read=read)
+    with ThreadPoolExecutor(2) as pool, pytest.raises(ConnectionResetError):
+        speed_test._transfer([stream], pool, is_upload=True)
+    assert len(blocks) == speed_test._MAX_UNCONFIRMED_BLOCKS
+
+
 class Proxy:
     """A proxy to the syncer that can stall or reset a single connection."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import socket
+import threading
 import time
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import NamedTuple
@@ -20,6 +21,9 @@ MAX_BYTES_PER_STREAM = 48 << 20  # on average
 _MAX_SHARE = 3  # TCP divides a path unevenly, so one stream may carry this many times as much
 _BLOCK = bytes(32 << 10)
 _MAX_BLOCKS = _MAX_SHARE * MAX_BYTES_PER_STREAM // len(_BLOCK)
+# Some proxies forward no reply while there is data to upload, so an upload has to pause for its confirmations. This is
+# more than a stream carries in one round trip.
+_MAX_UNCONFIRMED_BLOCKS = 128
 
 
 class PathSpeed(NamedTuple):
@@ -58,15 +62,18 @@ def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
 def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: bool) -> float:
     """Measure throughput over the second half of a transfer, to exclude TCP slow start."""
     arrivals: list[float] = []  # one time per block
+    windows = {stream: threading.Semaphore(_MAX_UNCONFIRMED_BLOCKS) for stream in streams}
 
     def send(stream: Stream) -> None:
         for _ in range(_MAX_BLOCKS):
+            windows[stream].acquire()
             stream.write(_BLOCK)
 
     def receive(stream: Stream) -> None:
         for _ in range(_MAX_BLOCKS):
             stream.read(1 if is_upload else len(_BLOCK))  # the syncer confirms each uploaded block with a byte
             arrivals.append(time.monotonic())
+            windows[stream].release()
             if len(arrivals) * _MAX_SHARE >= len(streams) * _MAX_BLOCKS:
                 break
 
@@ -85,6 +92,7 @@ def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: boo
     finally:
         for stream in streams:
             stream.shut_down()
+            windows[stream].release(_MAX_BLOCKS)  # a waiting sender then fails on its next write
     if not times:
         raise MessageError(f"less than {len(_BLOCK) >> 10} KiB arrived within {MAX_SECONDS:g} s")
     middle = (began + ended) / 2
