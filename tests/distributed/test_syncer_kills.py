@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import random
 import re
 import signal
@@ -153,6 +154,13 @@ def test_run_finishes_after_learner_and_syncer_die(start_run: Any) -> None:
     for learner_id in (0, 1):
         assert accounts[learner_id]["tokens_merged"] == accounts[learner_id]["tokens_trained"], accounts[learner_id]
     assert "Learner 2 missed steps, so the run trained on fewer tokens than planned." in run.syncer.tail()
+
+    # A rollback that a syncer shard refuses leaves the status of its target behind.
+    final = run.status()
+    abandoned = final | {"state": "waiting", "outer_step": 20, "merges": 3, "learners": [], "coverage": []}
+    (run.directory / "status.json").write_text(json.dumps(abandoned))
     run.start_syncer()
     assert run.syncer.wait() == 0, run.syncer.tail()
+    for key in ("state", "outer_step", "merges", "coverage"):
+        assert run.status()[key] == final[key], key
     assert "has ended; its global model is in" in run.syncer.tail()

@@ -147,7 +147,10 @@ def _serve(
         display.message("To train it further, pass --extend and start learners with more epochs or steps.")
         if warning := service.mirror.finish(is_finished=True):  # in case the last upload failed
             display.message(warning, style="yellow")
-        if status := directory.load_status():  # a syncer may have died since, while it waited for an extension
+        if status := directory.load_status():
+            if status.state != "finished":  # it was written during a rollback or an extension that never took effect
+                status = as_status(service.status())
+                status.learners_needed = status.learners_here = None
             status.state, status.written_at = "finished", None
             service.mirror.describe(status)
             with contextlib.suppress(OSError):

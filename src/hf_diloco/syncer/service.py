@@ -458,5 +458,6 @@ def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     if history.final:
         step = max(step, saved.facts.global_step)
+        status.coverage = saved.facts.coverage
     status.outer_step = min(step, status.total_steps or step)
     return status
