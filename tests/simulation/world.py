@@ -125,6 +125,8 @@ class Run:
         for service in self.services:
             if service not in self.learners or not self.learners[service].leaves:
                 service.start()
+            else:  # if it had finished, its model is that of a run which may now be extended or rolled back
+                self.learners[service].final_model = None
 
     def add_learner(self) -> Service:
         world, learner_id = self.world, len(self.learners)
