@@ -273,6 +273,18 @@ def test_speed_test_fails_if_a_stream_is_reset(is_upload):
         speed_test._transfer([stream], pool, is_upload=is_upload)
 
 
+def test_speed_test_outlasts_the_timeout_of_the_handshake(monkeypatch):
+    """On a saturated link, the first stream is idle for long while the others connect."""
+    monkeypatch.setattr(speed_test, "_MAX_BLOCKS", 64)
+    ours, theirs = socket.socketpair()
+    theirs.settimeout(0)
+    with ThreadPoolExecutor(1) as pool, ours, theirs:
+        pool.submit(speed_test.serve, theirs, "up").add_done_callback(lambda _: shut_down(theirs))
+        for _ in range(64):
+            ours.sendall(speed_test._BLOCK)
+            assert ours.recv(1) == b"+"
+
+
 def test_speed_test_pauses_an_upload_for_its_confirmations():
     blocks, is_full = [], threading.Event()
 

@@ -18,6 +18,7 @@ from hf_diloco.links.port.token import Token
 
 MAX_SECONDS = 4.0  # in each direction
 MAX_BYTES_PER_STREAM = 48 << 20  # on average
+_MAX_SERVE_SECONDS = 60.0  # a stream is idle until all others have connected, which is slow on a saturated link
 _MAX_SHARE = 3  # TCP divides a path unevenly, so one stream may carry this many times as much
 _BLOCK = bytes(32 << 10)
 _MAX_BLOCKS = _MAX_SHARE * MAX_BYTES_PER_STREAM // len(_BLOCK)
@@ -101,7 +102,8 @@ def _transfer(streams: list[Stream], pool: ThreadPoolExecutor, *, is_upload: boo
 
 def serve(sock: socket.socket, direction: str) -> None:
     """Run the syncer side of the speed test on one stream."""
-    deadline = time.monotonic() + 4 * MAX_SECONDS
+    deadline = time.monotonic() + _MAX_SERVE_SECONDS
+    sock.settimeout(_MAX_SERVE_SECONDS)
     with sock.makefile("rb") as file:
         for _ in range(_MAX_BLOCKS):
             if time.monotonic() > deadline or (direction == "up" and len(file.read(len(_BLOCK))) < len(_BLOCK)):
