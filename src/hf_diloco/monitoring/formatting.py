@@ -30,11 +30,15 @@ _BOTTLENECKS: dict[str | None, str] = {
 
 def plain_lines(status: StatusLike) -> list[str]:
     """Format the whole status as plain text: the run's progress, and one line per learner and dataset."""
-    status = as_status(status)
+    return wrap_lines(complete_lines(as_status(status)))
+
+
+def complete_lines(status: Status) -> list[str]:
+    """Format the whole status as unwrapped lines."""
     details = [network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
     data = [tokens_line(status), *coverage_lines(status), *source_lines(status), overlap_line(status)]
-    return wrap_lines(_below_headline(status, [*details, *learners, departed_line(status), *data]))
+    return _below_headline(status, [*details, *learners, departed_line(status), *data])
 
 
 def brief_lines(status: Status) -> list[str]:

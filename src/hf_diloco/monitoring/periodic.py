@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 
-from hf_diloco.monitoring.formatting import brief_lines, plain_lines, wrap_lines
+from hf_diloco.monitoring.formatting import brief_lines, complete_lines, wrap_lines
 from hf_diloco.syncer.disk.status_file import OVER, Status
 
 _MIN_INTERVAL_SECONDS = 5.0
@@ -39,6 +39,6 @@ class PeriodicStatus:
 
     def complete(self, status: Status) -> list[str]:
         """Return the whole status, unless it has just been printed."""
-        earlier, self._lines = self._lines, plain_lines(status)
+        earlier, self._lines = self._lines, complete_lines(status)
         self._printed_at = time.monotonic()
-        return [] if self._lines == wrap_lines(earlier) else self._lines
+        return [] if self._lines == earlier else wrap_lines(self._lines)
