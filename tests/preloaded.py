@@ -10,9 +10,10 @@ from __future__ import annotations
 import atexit
 import builtins
 import ctypes
+import fcntl
 import functools
 import gc
-import importlib
+import importlib.util
 import json
 import os
 import runpy
@@ -20,6 +21,7 @@ import signal
 import socket
 import subprocess
 import sys
+import termios
 import threading
 import time
 from typing import Any
@@ -27,7 +29,13 @@ from typing import Any
 import descendants
 from descendants import MAX_REQUEST_BYTES
 
-LIBRARIES = ("hf_diloco.integrations.transformers", "hf_diloco.integrations.accelerate", "hf_diloco.cli.syncer")
+LIBRARIES = (
+    "cryptography.x509",
+    "hf_diloco.integrations.transformers",
+    "hf_diloco.integrations.accelerate",
+    "hf_diloco.cli.syncer",
+    "hf_diloco.syncer.service",
+)
 MAX_COMMAND_BYTES = 2000
 MAX_ENVIRONMENT_BYTES = 1 << 14  # beyond the size of the server's own environment
 
@@ -84,6 +92,10 @@ def is_python(command: list[str]) -> bool:
 def load() -> None:
     for name in LIBRARIES:
         importlib.import_module(name)
+    # Accelerate imports DeepSpeed in every learner and syncer. With CUDA, that import depends on the child's devices.
+    has_cuda = sys.modules["torch"].version.cuda or "cuda_emulator" in sys.modules
+    if importlib.util.find_spec("deepspeed") and not has_cuda:
+        importlib.import_module("deepspeed")
     num_threads = len(os.listdir("/proc/self/task"))
     assert num_threads == 1, f"an import has started {num_threads - 1} threads: this process can no longer be forked"
     gc.freeze()  # collections in the children would copy the pages they share
@@ -190,6 +202,8 @@ def become(
     os.chdir(directory)
     if session:
         os.setsid()
+        if os.isatty(0):
+            fcntl.ioctl(0, termios.TIOCSCTTY, 0)  # Ctrl-C on this terminal now signals the child
     if not is_python(command):
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
             signal.signal(number, signal.SIG_DFL)

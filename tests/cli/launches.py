@@ -35,7 +35,9 @@ class Launch(Process):
         command += ["--grace-seconds", 120, *options, TRAIN, *words]  # draining is slow on a busy machine
         self.output = path / "output.txt"
         self.output.unlink(missing_ok=True)  # left by the previous launch
-        super().__init__(command, self.output, environment, directory=path, stdin=terminal, forks=forks)
+        super().__init__(
+            command, self.output, environment, directory=path, stdin=terminal, session=terminal is not None, forks=forks
+        )
 
     def trainers(self) -> list[psutil.Process]:
         """Return the training processes started by `accelerate launch`, excluding standby processes."""

@@ -42,7 +42,7 @@ def test_successful_run_saves_a_loadable_model(launch):
 def test_ctrl_c_saves_and_stops_the_run(launch):
     master, slave = os.openpty()
     try:
-        run = launch("--steps", 100_000, prefix=("setsid", "--ctty"), terminal=slave)
+        run = launch("--steps", 100_000, terminal=slave)
         run.until_training()
         os.write(master, b"\x03")
         assert run.wait() == 1, run.text()
