@@ -3,14 +3,13 @@
 import itertools
 import json
 import shutil
-import tarfile
 import threading
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from made_up_run import MadeUpRun
-from stored_runs import contents
+from stored_runs import contents, unpack
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
@@ -395,8 +394,7 @@ def test_abandoned_upload_is_an_error_in_the_status(run, monkeypatch):
 
 
 def test_mirror_of_release_0_4_is_restored_and_continued(tmp_path):
-    with tarfile.open(Path(__file__).parents[2] / "releases" / "aed0e0f" / "mirror.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack("aed0e0f", "mirror", tmp_path)
     url = str(tmp_path / "mirror")
     _, manifest = next(Store(url).manifests())
     tensors = {name: checksum for name, checksum in manifest.files.items() if name.endswith(".safetensors")}
