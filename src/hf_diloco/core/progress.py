@@ -421,6 +421,7 @@ class LearnerState:
         """
         self.counters.steps += steps
         self.counters.tokens += tokens
+        overwritten_before = self.counters.tokens_overwritten
         actions: list[Action] = []
         for operation, live in done:
             for settled in operation.settled:
@@ -441,6 +442,9 @@ class LearnerState:
                 fragment.check_divergence(self.counters.steps, self.welcome.sync_every, is_connected=self.link.is_up)
         if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
             actions.append(self.report())
+        elif not steps and self.counters.tokens_overwritten > overwritten_before:
+            # No later step may report this loss, and the run can end as soon as the version is acknowledged.
+            actions.insert(0, self.report())
         return actions
 
     def _answer(self, cut: PendingUpdate) -> Action:
