@@ -169,7 +169,7 @@ def roll_back(world: World, run: Run) -> None:
     """Roll back to any checkpoint. Learners that the operator forgets to stop are refused, and restart."""
     forgets_learners = world.rng.random() < 0.3
     _stop(world, run.servers)
-    if forgets_learners and not world.has_released:
+    if forgets_learners and not world.released_at:
         _expect(list(run.learners), LearnerRefusedError)
     else:
         _stop(world, list(run.learners))
@@ -271,7 +271,7 @@ def restore(world: World, run: Run) -> None:
     if world.wait_until(partial(mirror_checks.reports_success, world), 20):
         scheduler.note("  the disks are lost")
         _erase_disks(run)
-        if world.has_released:  # they would exit, although the restored run may need them
+        if world.released_at:  # they would exit, although the restored run may need them
             _stop(world, list(run.learners))
         _restart(world, run)
 

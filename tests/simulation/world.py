@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import re
 from collections.abc import Callable
@@ -38,7 +39,7 @@ class World:
         self.expired_at = -1.0  # when the mirror last lost an object
         self.user_files: dict[str, bytes] = {}  # in the mirror
         self.only_copies: list[bytes] = []  # the learners' last checkpoints of a run that was lost
-        self.has_released = False  # a syncer has told a learner that the run is over
+        self.released_at: dict[Process, float] = {}  # when each learner was last told that the run is over
         self.returned_when_done: set[str] = set()  # learners that reconnected after their last epoch
         self._out_of_epochs: set[Process] = set()
         self.runs: list[Run] = []
@@ -50,7 +51,7 @@ class World:
     def _observe(self, learner: Process, message: ms.Message, payload: Tensor | None) -> None:
         match message:
             case ms.Released():
-                self.has_released = True
+                self.released_at[learner] = scheduler.now
             case ms.Update():
                 self.updates[message.update_id, message.fragment_index] = message, payload.clone()
             case ms.DataLease(is_complete=True):
@@ -80,6 +81,7 @@ class Run:
         self.fresh_learner: Service | None = None  # after a lost run, the only one that is sure to be admitted
         self.faults: list[str] = []
         self.parent_tape: list[Event] = []  # of the run that this one was branched from
+        self._extended_at = 0.0  # when a syncer last started with --extend
         self._port = 1000 * len(world.runs)
         self.job = Job(f"127.0.0.1:{self._port}", world.scenario.num_steps, world.scenario.num_epochs)
         self.syncer = self._service("syncer", self._run_syncer)
@@ -152,6 +154,7 @@ class Run:
     def _run_syncer(self) -> bool:
         may_extend = "extend" in self.options
         if may_extend:  # it waits for a learner, even if the run has finished again
+            self._extended_at = scheduler.now
             next(iter(self.learners)).start()
         exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options)
         return exit_code == 0 and not (may_extend and current_process().was_signalled)  # it may not have begun
@@ -163,4 +166,6 @@ class Run:
 
     def _run_learner(self, script: Script) -> bool:
         script.main()
+        if script.learner_id == 0 and self.world.released_at.get(current_process(), math.inf) < self._extended_at:
+            return False  # it was still exiting when `_run_syncer` tried to start it
         return script.final_model is not None or script.leaves
