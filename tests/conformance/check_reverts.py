@@ -121,7 +121,7 @@ REVERTS = {
         "syncer/data.py", "if not steps or not spec.epoch_size:", "if True:", LOADERS, "max_steps"
     ),
     "length: a finished run can be extended": Revert(
-        "syncer/service.py", "= may_extend and self.has_ended", "= False", LENGTH, "extended"
+        "syncer/service.py", "= may_extend and (", "= False and (", LENGTH, "extended"
     ),
     "processes: stops reach a child": Revert(
         "processes/learner_processes.py",
