@@ -138,6 +138,8 @@ class _FinishedRun:
         """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
         steps = self._world.steps
         revived = set(range(self._run.first_mark))
+        # A diverged learner shrinks the marks that it lacks. int4 rounds by up to a third, which can change their sign.
+        may_be_negative = torch.zeros(len(self._fragments), NUM_MARKS, dtype=torch.bool)
         for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
@@ -145,6 +147,8 @@ class _FinishedRun:
                 marks = _marks(values < -0.5)
                 if update.diverged_at is not None:  # it holds whole parameters, with steps that the run may have lost
                     revived |= _marks(values != 0)
+                    if update.wire_format == "int4" and merge.shares.diverged_share < 1:
+                        may_be_negative[merge.fragment_index] |= values > 0
                     own = [mark for mark in marks if steps[mark].pid == steps[max(marks)].pid]
                     marks = set(sorted(own)[-update.steps :])
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
@@ -155,7 +159,8 @@ class _FinishedRun:
             extra = _marks(values.abs() > _MAX_RESIDUE) - set(counts) - revived
             expect(not extra, f"merges: fragment {index} has the steps {extra}, which were undone or never merged")
             if self._run.options["on_arrival"] == "carry":  # otherwise a late update replaces the one before it
-                missing = set(counts) - _marks(values > _MIN_MARK)
+                sizes = torch.where(may_be_negative[index], values.abs(), values)
+                missing = set(counts) - _marks(sizes > _MIN_MARK)
                 expect(not missing, f"merges: fragment {index} lacks the merged steps {missing}")
 
     def _check_tokens(self) -> None:
