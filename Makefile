@@ -1,5 +1,5 @@
 # Everything sets itself up on a fresh machine: `make demo`, `make test`.
-PYTHON ?= "$(shell python3 tests/platforms/choose_python.py)"
+PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
