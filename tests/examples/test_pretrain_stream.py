@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.examples, pytest.mark.long]
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CLI = [sys.executable, "-m", "hf_diloco.cli.main"]
 BATCH, BLOCK, KILLED_AT, SYNC_EVERY = 16, 64, 30, 12
+MAX_ROW_CHARACTERS = 16
 # Runs the unedited example, and writes down every block that reaches the model.
 OBSERVER = f"""
 import os, pathlib, runpy, signal, time
@@ -44,11 +45,19 @@ runpy.run_path({str(EXAMPLES / "pretrain_stream.py")!r}, run_name="__main__")
 """
 
 
+def shorten_rows(file):
+    """Truncate the rows of a file and return them. Two epochs could pack a few long rows into equal blocks."""
+    rows = [json.loads(line)["text"].strip()[:MAX_ROW_CHARACTERS] for line in file.read_text().splitlines()]
+    file.write_text("".join(json.dumps({"text": row}) + "\n" for row in rows))
+    return rows
+
+
 def test_example_pretrains_through_failures(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["make_corpus.py", str(tmp_path / "corpus"), "--num_lines", "1"])
     runpy.run_path(str(EXAMPLES / "make_corpus.py"), run_name="__main__")
     files = sorted((tmp_path / "corpus" / "train").iterdir())
-    texts = {file: [json.loads(line)["text"] for line in file.read_text().splitlines()] for file in files}
+    texts = {file: shorten_rows(file) for file in files}
+    shorten_rows(tmp_path / "corpus" / "validation" / "000.jsonl")
     corrupt = files[77]
     corrupt.write_bytes(corrupt.read_bytes()[:300] + bytes(100))
     bpe = ByteLevelBPETokenizer()
