@@ -116,6 +116,17 @@ def test_ledger_explains_only_what_it_knows(coverage, is_verified, is_explained)
     assert overlap.unexplained == pytest.approx(0 if is_explained else 0.2)
 
 
+def test_retraining_of_a_learners_own_dataset_hides_no_overlap():
+    """Learner 1 has a slow link, so it loses steps and reads a part of its dataset several times."""
+    coverage = [
+        Coverage(dataset="first", learner_ids=(0,), num_trained=1000),
+        Coverage(dataset="second", learner_ids=(1,), num_trained=500, num_repeated=1000),
+    ]
+    retrained = np.r_[:500, np.tile(np.arange(100), 10)]
+    assert World(*coverage).train([np.arange(1000), retrained]).unexplained == pytest.approx(400 / 2500)
+    assert World(*coverage).train([np.arange(1000), 1000 + retrained]).unexplained == 0
+
+
 def test_sample_survives_a_checkpoint():
     before, after = World(), World()
     before.train([np.arange(300)])

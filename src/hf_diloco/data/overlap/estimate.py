@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hf_diloco.data.leases.coverage import Coverage
@@ -83,7 +83,7 @@ def estimate_overlap(sample: TrainedSample, coverage: Sequence[Coverage] = ()) -
         [(num_copies[digest], spread) for digest, spread in spreads.items()],
         [size / num_sampled for size in sizes.values()],
     )
-    excess -= _retrained_share(coverage) * num_sampled
+    excess -= _reassigned_share(coverage, groups) * num_sampled
     is_overlapping = excess >= max(_MIN_SHARE * num_sampled, _MIN_DEVIATIONS * deviation)
     involved = {learner_id for digest, spread in spreads.items() if spread > 1 for learner_id in examples[digest]}
     return Overlap(
@@ -130,7 +130,14 @@ def _beyond_chance(repeats: Sequence[tuple[int, int]], shares: Sequence[float]) 
     return excess, math.sqrt(variance)
 
 
-def _retrained_share(coverage: Sequence[Coverage]) -> float:
-    """Return the share of the examples that the ledger knows to be repeats, as after the failure of a learner."""
-    num_repeated = sum(dataset.num_repeated for dataset in coverage)
-    return num_repeated / max(num_repeated + sum(dataset.num_trained for dataset in coverage), 1)
+def _reassigned_share(coverage: Sequence[Coverage], groups: Mapping[int, int]) -> float:
+    """Return the share of the examples that the ledger may have given to a second group, as after a learner's failure.
+
+    The repeats of a dataset that only one group reads do not look like overlap, so they explain none.
+    """
+    num_reassigned = sum(
+        dataset.num_repeated
+        for dataset in coverage
+        if len({groups.get(learner_id, learner_id) for learner_id in dataset.learner_ids}) > 1
+    )
+    return num_reassigned / max(sum(dataset.num_trained + dataset.num_repeated for dataset in coverage), 1)
