@@ -21,8 +21,9 @@ def branch(
 ) -> None:
     """Create a new run from a checkpoint of another, for a cooldown or a second stage.
 
-    The branch continues with the model, the outer optimizer and the position in the data at that step. It shares
-    neither the mirror nor the auth token, and the original run is not changed.
+    The branch continues with the model, the outer optimizer and the position in the data at that step. It does
+    not use the mirror of the original run, which is not changed. It gets a new auth token, unless you start it with
+    that run's syncer secret.
     """
     parent = RunDirectory(run_dir, create=False)
     if not parent.has_tape:
