@@ -238,6 +238,8 @@ def prepare_descendant(command: list[str]) -> None:
             descendants.replace_posix_spawn()
         case ["-m", "hf_diloco.chaos.network", *_]:
             descendants.replace_execv()
+        case ["-m", "hf_diloco.processes.accelerate_launch", *options] if "--multi_gpu" in options:
+            descendants.replace_popen()
         case ["-m", "hf_diloco.cli.main", "syncer", *_] if uses_rpc():
             start_fork_server("gateway")
         case ["-m", "hf_diloco.integrations.runner" | "hf_diloco.integrations.standby", *_] if uses_rpc():
@@ -260,6 +262,9 @@ def run(command: list[str], environment: dict[str, str], directory: str) -> None
 def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C goes to the test process, which stops its children
     descendants.adopt_orphans()
+    # With fewer cores than threads, Gloo's I/O thread preempts the holder of its lock and then spins. Under this
+    # policy, which children inherit, a thread that wakes up preempts no other.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     with socket.socket(fileno=int(sys.argv[1])) as sock:
         request = serve(sock)
     become(**request)

@@ -92,6 +92,8 @@ def test_single_learner_matches_plain_training(start_run: Any, tmp_path: Path, k
     options = {"kind": kind, "max_steps": 60, "hidden_size": 32, "batch_size": 2}
     launcher = LAUNCHERS.get(kind, TWO_RANKS)
     plain = start_script(tmp_path, "plain", {}, script=SCRIPT, launcher=launcher, data_seed=0, **options)
+    if kind == "compile":
+        plain.wait()  # the learner then finds the compiled kernels in Inductor's cache
     run = start_run(
         script=SCRIPT, num_fragments=6, sync_every=12, outer_lr=1.0, outer_momentum=0.0, wire_format="fp32",
         eval_every=20 if kind == "zero3" else 1000,

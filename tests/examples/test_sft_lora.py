@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 import sys
 from pathlib import Path
 
 import peft
 import pytest
 import torch
+from children import Process
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
@@ -48,14 +47,10 @@ def test_two_learners_train_an_adapter(tmp_path, monkeypatch):
         "--max_steps", "20", "--per_device_train_batch_size", "2", "--use_cpu", "true", "--report_to", "none",
         "--save_strategy", "no", "--learning_rate", "1e-2", "--bf16", "false", "--gradient_checkpointing", "false",
     ]  # fmt: skip
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
-    environment = {**clean, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path / "hf")}
-    with (tmp_path / "output.txt").open("wb") as output:
-        code = subprocess.run(
-            command, cwd=tmp_path, env=environment, stdout=output, stderr=subprocess.STDOUT, timeout=280
-        ).returncode
+    launch = Process(command, tmp_path / "output.txt", directory=tmp_path, forks=True)
+    code = launch.wait()
     logs = "\n".join(path.read_text(errors="replace")[-3000:] for path in (tmp_path / "run" / "logs").iterdir())
-    assert code == 0, (tmp_path / "output.txt").read_text(errors="replace")[-3000:] + logs
+    assert code == 0, launch.tail() + logs
     monkeypatch.chdir(tmp_path)  # the adapter names its base model as the script did
     model = peft.AutoPeftModelForCausalLM.from_pretrained("run/model")
     trained = [tensor for name, tensor in model.named_parameters() if "lora_B" in name]

@@ -130,7 +130,8 @@ def test_model_can_span_two_devices(run, tmp_path):
 def test_commands_suggested_by_multi_gpu_error_work(tmp_path):
     def start(name, *launcher, **environment):
         command = [sys.executable, *launcher, SCRIPT, tmp_path / name]
-        return Process(command, tmp_path / f"{name}.log", {"CUDA_VISIBLE_DEVICES": "0,1", **environment})
+        variables = {"CUDA_VISIBLE_DEVICES": "0,1", **environment}
+        return Process(command, tmp_path / f"{name}.log", variables, forks=bool(launcher))
 
     refused = start("refused")
     assert refused.wait() == 1
