@@ -199,6 +199,16 @@ def test_advertised_address_is_published(run):
     assert Path(run.url, "address").read_text() == "syncer.example:29600\n"
 
 
+@pytest.mark.parametrize("has_run", [True, False], ids=["restored", "new"])
+def test_copy_made_before_the_first_upload_does_not_own_the_mirror(run, tmp_path, has_run):
+    url, original = run.url if has_run else str(tmp_path / "unused"), RunDirectory(tmp_path / "original")
+    restore_if_empty(original, url)
+    copy = RunDirectory(shutil.copytree(original.path, tmp_path / "copy"))
+    with pytest.raises(MirrorTakenError, match="is a copy of"):
+        Uploader(Store(url), copy).announce()
+    assert Uploader(Store(url), original).announce().generation
+
+
 def test_copy_of_the_directory_writes_only_to_a_mirror_of_its_own(run, tmp_path):
     copy = RunDirectory(shutil.copytree(run.directory.path, tmp_path / "copy"))
     (tmp_path / "alias").symlink_to(run.url)
