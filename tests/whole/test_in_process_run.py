@@ -166,8 +166,11 @@ def test_diverged_learner_resets_to_the_global_model(tmp_path: Path, factor: flo
     world.start(train, world, 1, steps=150, at={60: poison})
     world.join()
     refusals = world.tape("refusal")
-    assert all(says in line["reason"] and line["learner_id"] == 1 for line in refusals)
-    assert [line["start_over"] for line in refusals].count(True) >= 1
+    assert {line["learner_id"] for line in refusals} == {1}
+    assert says in refusals[0]["reason"]
+    assert {says in line["reason"] for line in refusals if line["start_over"]} == {True}
+    # After a reset, updates are rejected until one has a normal size. One that spans few steps can miss that by chance.
+    assert all(says in line["reason"] or "times as large" in line["reason"] for line in refusals)
     row = world.accounts()[1]
     assert row["updates_refused"] == len(refusals)
     assert row["resets"] == len(world.tape("reset")) == 1
