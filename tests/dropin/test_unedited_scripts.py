@@ -3,7 +3,7 @@
 import pytest
 from unedited import assert_same_outputs, check_survives_a_kill, launched, load_adapter, tokenize
 
-pytestmark = [pytest.mark.distributed, pytest.mark.long]
+pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
 
 
 def test_trl_sft_fine_tunes_smollm2(tmp_path, hub_environment):
