@@ -100,6 +100,7 @@ def test_timeouts_do_not_use_the_wall_clock():
         "syncer/disk/status_file.py",
         "syncer/disk/tape.py",
         "syncer/mirror/background.py",
+        "syncer/mirror/ownership.py",
         "syncer/mirror/upload.py",
         "syncer/service.py",
     }

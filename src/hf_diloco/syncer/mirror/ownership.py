@@ -8,6 +8,7 @@ has the same files as its original, so the directory records where it is.
 from __future__ import annotations
 
 import socket
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -70,7 +71,7 @@ def owner_path(directory: RunDirectory) -> Path:
     return directory.path / "mirror-owner.json"
 
 
-def register_owner(store: Store, directory: RunDirectory, now: float) -> Owner:
+def register_owner(store: Store, directory: RunDirectory) -> Owner:
     """Record the directory's location and mirror. Raise ``MirrorTakenError`` if it is a copy of the mirror's owner."""
     stored = Owner.load(directory)
     location = Location.of(directory)
@@ -85,10 +86,16 @@ def register_owner(store: Store, directory: RunDirectory, now: float) -> Owner:
     if stored is not None and stored.mirror == store.normalized_url:
         owner = msgspec.structs.replace(stored, location=location)
     else:
-        owner = Owner(location, store.normalized_url, since=now)
+        owner = Owner(location, store.normalized_url, since=time.time())
     if owner != stored:
         owner.save(directory)
     return owner
+
+
+def claim_mirror(store: Store, directory: RunDirectory) -> Position:
+    """Take over a mirror. The owner is recorded first, or a copy made before the first upload would pass for it."""
+    register_owner(store, directory)
+    return store.claim(directory)
 
 
 def own_position(store: Store, directory: RunDirectory, newest: Manifest | None) -> Position:
@@ -101,7 +108,7 @@ def own_position(store: Store, directory: RunDirectory, newest: Manifest | None)
         raise MirrorTakenError(f"The mirror {store.url} holds another run. Restart with another --mirror.")
     own = Position.load(directory)
     if newest is None and not own.generation:
-        return store.claim(directory)
+        return claim_mirror(store, directory)
     last = max(store.positions(), default=own)
     if last > own or (newest is not None and last.generation != own.generation):
         raise MirrorTakenError(

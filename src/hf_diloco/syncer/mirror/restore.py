@@ -13,7 +13,7 @@ from hf_diloco.errors import ConfigError, DiLoCoError, UnsupportedError
 from hf_diloco.syncer.disk.files import flush
 from hf_diloco.syncer.disk.run_directory import RunDirectory
 from hf_diloco.syncer.disk.run_format import RUN_FORMAT
-from hf_diloco.syncer.mirror.ownership import owner_path, register_owner
+from hf_diloco.syncer.mirror.ownership import claim_mirror, owner_path
 from hf_diloco.syncer.mirror.store import Manifest, Position, Store
 
 logger = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
     if not holds_run(url):
         if any("/" not in name for name in store.sizes("model")):
             raise ConfigError(f"{url}/model already holds files, but no run. Give --mirror a directory of its own.")
-        _claim(store, directory)  # also reports a wrong bucket or missing permissions before training starts
+        claim_mirror(store, directory)  # also reports a wrong bucket or missing permissions before training starts
         return None
     staging = directory.path / ".restoring"
     try:
@@ -61,7 +61,7 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
             if _download(store, position, manifest, staging):
                 from hf_diloco.syncer.continuation import commit_restore  # loads torch, which takes seconds
 
-                commit_restore(staging, _claim(store, directory).generation_number)
+                commit_restore(staging, claim_mirror(store, directory).generation_number)
                 _export_missing_model(RunDirectory(staging, create=False))
                 _move_into_place(staging, directory)
                 return manifest.outer_step
@@ -71,12 +71,6 @@ def restore_if_empty(directory: RunDirectory, url: str | None) -> int | None:
         f"The mirror {url} has no intact copy of its run. If another syncer is still uploading to it, stop that one "
         "and try again. To start a new run, choose another --mirror."
     )
-
-
-def _claim(store: Store, directory: RunDirectory) -> Position:
-    """Take over a mirror. The owner is recorded first, or a copy made before the first upload would pass for it."""
-    register_owner(store, directory, time.time())
-    return store.claim(directory)
 
 
 def _precedes_checkpoint(name: str, manifest: Manifest, staging: Path) -> bool:

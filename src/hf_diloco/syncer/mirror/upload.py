@@ -52,7 +52,7 @@ class Uploader:
     def announce(self) -> Position:
         """Check that the mirror is still this directory's, and publish the address. Return the last position."""
         store, directory = self.store, self._directory
-        self.owner = register_owner(store, directory, time.time())
+        self.owner = register_owner(store, directory)
         if self.owner.copied_at is not None and store.local_path is not None and not store.local_path.exists():
             raise DiLoCoError(  # creating it again would put the copies on the disk below the mount point
                 f"The mirror {store.url} has disappeared. Mount it again, or create the directory to start it again."
