@@ -1,8 +1,6 @@
 """Tests for fine-tuning a Hub model on a GPU with `hf-diloco launch` while one of two learners is killed."""
 
 import contextlib
-import os
-import subprocess
 import sys
 
 import finetune
@@ -10,6 +8,7 @@ import psutil
 import pytest
 import torch
 from children import Process, wait_until
+from hub_models import download_model
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -18,13 +17,6 @@ from hf_diloco.syncer.disk.tape import read_tape
 pytestmark = pytest.mark.distributed
 
 DEADLINE_SECONDS = 800
-MODEL_FILES = ["*.json", "*.txt", "model.safetensors"]
-
-
-def download_model(name, hub_environment):
-    """Put a model in the Hub's cache, where forked processes find it although they are offline."""
-    code = f"import huggingface_hub as hub; hub.snapshot_download({name!r}, allow_patterns={MODEL_FILES})"
-    subprocess.run([sys.executable, "-c", code], env=os.environ | hub_environment, check=True)
 
 
 def learner_processes(launch, learner_id):
@@ -44,11 +36,11 @@ def accuracy(path):
     return logits.argmax(1).eq(torch.tensor(labels)).float().mean().item()
 
 
-def test_all_tokens_are_accounted_for_after_kill(tmp_path, hub_environment):
+def test_all_tokens_are_accounted_for_after_kill(tmp_path):
     options = "--num-learners 2 --run-dir run --num-fragments 3 --sync-every 3 --min-quorum 1"
     training = "--output_dir out --max_steps 16 --per_device_train_batch_size 4 --learning_rate 3e-4 --save_strategy no"
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", *options.split(), finetune.__file__]
-    download_model(finetune.NAME, hub_environment)
+    download_model(finetune.NAME)
     launch = Process([*command, *training.split()], tmp_path / "launch.log", directory=tmp_path, forks=True)
     directory = RunDirectory(tmp_path / "run", create=True)
 

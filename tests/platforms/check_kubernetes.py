@@ -10,7 +10,6 @@ import os
 import secrets
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import conda_tools
@@ -18,6 +17,7 @@ import pytest
 import yaml
 from children import wait_until
 from containers import ROOT, Cluster, Image, inside, network_namespace, run
+from hub_models import download_model
 
 from hf_diloco.links.port.token import make_certificate
 from hf_diloco.syncer.disk.run_directory import RunDirectory
@@ -206,10 +206,8 @@ def test_image_runs_as_an_unprivileged_user(image, user):
     assert output.startswith(f"{2000 if user else 1000}\nhf-diloco ")
 
 
-def test_pods_fine_tune_through_a_preemption_and_a_new_syncer(image, tools, tmp_path, hub_environment):
-    files = ["*.json", "*.txt", "model.safetensors"]
-    download = f"import huggingface_hub as h; h.snapshot_download({MODEL!r}, allow_patterns={files}, cache_dir='hub')"
-    subprocess.run([sys.executable, "-c", download], cwd=tmp_path, env=os.environ | hub_environment, check=True)
+def test_pods_fine_tune_through_a_preemption_and_a_new_syncer(image, tools, tmp_path):
+    download_model(MODEL, tmp_path / "hub")
     run(*image.command(["hf-diloco", "token", "create", "/out/credentials"], "0:0", {}, [(tmp_path, "/out", "rw")]))
     shutil.copy(Path(__file__).with_name("train_classifier.py"), tmp_path / "hub")
     common = {**HUB_CACHE, "image": "hf-diloco", "script": ["/hub/train_classifier.py"]}
