@@ -366,7 +366,7 @@ def test_mirror_that_never_worked_warns_and_ages_across_restarts(run, tmp_path, 
     for now in (1000.0, 5000.0):
         clock = SimpleNamespace(time=lambda now=now: now, monotonic=lambda: 0.0)
         monkeypatch.setattr(background, "time", clock)
-        monkeypatch.setattr("hf_diloco.syncer.mirror.upload.time", clock)
+        monkeypatch.setattr("hf_diloco.syncer.mirror.ownership.time", clock)
         mirror = background.Mirror(SyncerConfig(mirror=str(tmp_path / "file" / "mirror")), run.directory)
         assert "lacks the last checkpoint" in mirror.finish(is_finished=False)
         warnings = []
