@@ -161,9 +161,10 @@ def test_rejected_loop_saves_although_its_script_does_not(run, start, scripted, 
     assert saved["global_step"] == 7
 
 
-def test_branch_does_not_save_among_the_states_of_its_parent(run, start, scripted, tmp_path):
+@pytest.mark.parametrize("saved_by", [0, 1], ids=["same id", "other id"])
+def test_branch_does_not_save_among_the_states_of_its_parent(run, start, scripted, tmp_path, saved_by):
     run, scripted.run_key = run(), "a/0/3"
-    train(script := start(run), 2)
+    train(script := start(run, saved_by), 2)
     script.accelerator.save_state(tmp_path / "out" / "step_2")
     detach(script)
     scripted.run_key, scripted.ancestry = "b/0/3", Ancestry("b", (Fork("branch", "a", 2, 2),))

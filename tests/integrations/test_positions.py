@@ -91,9 +91,10 @@ def test_checkpoints_of_another_run_outlast_saving_and_rotation(tmp_path, script
     assert sorted(path.read_bytes() for path in own.glob(f"{GONE_BACK}/*/*")) == before
 
 
-def test_branch_needs_its_own_output_directory(tmp_path, scripted):
+@pytest.mark.parametrize("saved_by", ["learner-2", "learner-0"], ids=["same id", "other id"])
+def test_branch_needs_its_own_output_directory(tmp_path, scripted, saved_by):
     scripted.run_key, scripted.ends_at = "a/0/100", 2
-    train(tmp_path)
+    Path(train(tmp_path).args.output_dir).rename(tmp_path / "out" / saved_by)
     scripted.ancestry = Ancestry("b", (Fork("branch", "a", 2, 2),))
     with pytest.raises(ConfigError, match=r"checkpoint-2 belongs to the run .* their own output directory"):
         train(tmp_path)

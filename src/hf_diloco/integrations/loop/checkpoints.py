@@ -134,9 +134,10 @@ class LoopCheckpoints:
         if self._ancestry.last("branch") is None:
             return
         for checkpoint in directory.glob("*"):
-            saved = _read(states.own_state(checkpoint, self.learner_id) / states.STATE_FILE)
-            if self._ancestry.relation(saved.get("run_key", ""), 0) is Relation.PARENT:
-                raise shared_with_parent_error(checkpoint)
+            for state in states.states_in(checkpoint):  # the learners of the original run may have had other ids
+                saved = _read(state / states.STATE_FILE)
+                if self._ancestry.relation(saved.get("run_key", ""), 0) is Relation.PARENT:
+                    raise shared_with_parent_error(checkpoint)
 
     def path_for(self, accelerator: Accelerator, num_updates: int, *, is_needed: bool = False) -> Path | None:
         """Return the path that the script would use for a checkpoint at step ``num_updates``.

@@ -83,10 +83,10 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
         ConfigError: The output directory holds checkpoints of the run that this one was branched from.
     """
     state = trainer.state
-    for checkpoint, (step, saved) in _stored_positions(Path(trainer.args.output_dir or ".")).items():
+    own = Path(trainer.args.output_dir or ".")
+    _check_not_parents(own, member)
+    for checkpoint, (step, saved) in _stored_positions(own).items():
         relation = relation_of(saved, member)
-        if relation is Relation.PARENT:
-            raise shared_with_parent_error(checkpoint)
         if relation is Relation.OWN or not trainer.args.should_save:
             continue
         try:
@@ -100,6 +100,17 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
                 logger.warning("%s is not part of this run, and could not be set aside: %s", checkpoint, error)
     if relation_of(saved_position(state), member) in (Relation.UNDONE, Relation.PARENT):
         state.best_metric = state.best_global_step = state.best_model_checkpoint = None  # not a model of this history
+
+
+def _check_not_parents(own: Path, member: Membership) -> None:
+    """Raise ``ConfigError`` if a branch shares the output directory, and so the saved model, with the original run."""
+    if member.learner.ancestry.last("branch") is None:
+        return
+    # The learners of the original run may have had other ids.
+    for directory in sorted(own.parent.glob("learner-*")) if own.match("learner-*") else [own]:
+        for checkpoint, (_, saved) in _stored_positions(directory).items():
+            if relation_of(saved, member) is Relation.PARENT:
+                raise shared_with_parent_error(checkpoint)
 
 
 def _stored_positions(directory: Path) -> dict[Path, tuple[int, dict[str, Any]]]:
