@@ -52,6 +52,15 @@ REVERTS = {
         "only copy:",
         Edit("core/ancestry.py", "else Relation.FOREIGN", "else Relation.OWN"),
     ),
+    "a run takes its model and its data position from different learners": (
+        "coverage: the model has only",
+        Edit("syncer/service.py", "if self._run.has_lost_first_learner:", "if False:"),
+        Edit(
+            "syncer/run.py",
+            "if not self.initial_model.complete and learner_id != self.run_spec.learner_id:",
+            "if False:",
+        ),
+    ),
     "expired objects are not uploaded again": (
         "no intact copy",
         Edit("syncer/mirror/upload.py", " if sizes.get(key) == sources[key].stat().st_size", ""),

@@ -17,7 +17,7 @@ from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network
 from simulation.scenario import LONG_RUN_STEPS, log_uniform
-from simulation.scheduler import scheduler
+from simulation.scheduler import Process, scheduler
 from simulation.services import Service, hf_diloco
 from simulation.world import Run, World
 
@@ -229,7 +229,20 @@ def lose_run(world: World, run: Run) -> None:
     world.only_copies = [(path / "marks").read_bytes() for path in newest]
     _expect(list(run.learners), LearnerRefusedError)
     run.fresh_learner = run.add_learner()
+    if world.rng.random() < 0.5:
+        world.at_next_upload.append(partial(_interrupt_upload, world, run))
     run.start()
+
+
+def _interrupt_upload(world: World, run: Run, learner: Process) -> None:
+    """Make a new run begin again, while its learners hold checkpoints of different steps."""
+    if world.rng.random() < 0.3:
+        scheduler.note(f"  {run.syncer.name} is killed during the upload of {learner.name}")
+        run.syncer.kill()
+    else:
+        scheduler.note(f"  {learner.name} is cut off during its upload")
+        run.faults.append("partition")
+        network.partition(learner.name, _duration(world))
 
 
 def copy_directory(world: World, run: Run) -> None:

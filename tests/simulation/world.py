@@ -41,6 +41,7 @@ class World:
         self.only_copies: list[bytes] = []  # the learners' last checkpoints of a run that was lost
         self.released_at: dict[Process, float] = {}  # when each learner was last told that the run is over
         self.returned_when_done: set[str] = set()  # learners that reconnected after their last epoch
+        self.at_next_upload: list[Callable[[Process], None]] = []  # called when a learner sends an initial model
         self._out_of_epochs: set[Process] = set()
         self.runs: list[Run] = []
         disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
@@ -50,6 +51,8 @@ class World:
 
     def _observe(self, learner: Process, message: ms.Message, payload: Tensor | None) -> None:
         match message:
+            case ms.SupplyFragment() if self.at_next_upload:
+                scheduler.call_at(scheduler.now, self.at_next_upload.pop(), learner)
             case ms.Released():
                 self.released_at[learner] = scheduler.now
             case ms.Update():

@@ -1,12 +1,15 @@
-"""Tests that initial values are uploaded in bf16 when the conversion is lossless."""
+"""Tests for the upload of a new run's initial values."""
 
 from __future__ import annotations
 
 import pytest
 import torch
+from children import wait_until
 from in_process_world import World, make_model, train
 
+from hf_diloco.core import messages as ms
 from hf_diloco.core.codec import as_exact_bf16, decode
+from hf_diloco.syncer.disk.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
 
@@ -39,3 +42,27 @@ def test_upload_size_depends_on_value_precision(tmp_path, monkeypatch, dtype, by
     assert sum(uploaded) == bytes_per_value * sum(tensor.numel() for tensor in initial.values())
     parameters, constants, _ = world.syncer.model()
     torch.testing.assert_close(parameters | constants, initial, rtol=0, atol=0)
+
+
+def test_run_begins_again_if_its_first_learner_leaves_during_the_upload(tmp_path, monkeypatch):
+    world = World(tmp_path, num_fragments=2)
+    carry = world.hub._carry
+
+    def lose_end_of_upload(learner_id, message, payload, *, up):
+        if not (learner_id == 0 and isinstance(message, ms.Supplied)):
+            carry(learner_id, message, payload, up=up)
+
+    monkeypatch.setattr(world.hub, "_carry", lose_end_of_upload)
+    first = world.learner(0, steps=8, resumed_at=5)
+    world.start(first.join, interrupted=lambda: bool(world.tape("leave")))
+    wait_until(lambda: world.tape("join"), "the first learner")
+    world.start(train, world, 1, steps=8)
+    wait_until(lambda: len(world.tape("join")) == 2, "the second learner")
+    world.hub.cut(0)
+    world.join()
+    first.close()
+
+    run_spec = latest_run(world.directory).run_spec
+    assert (run_spec.learner_id, run_spec.hello.resumed_at) == (1, 0)
+    assert [line["learner_id"] for line in world.tape("values")] == [1]
+    assert [(row["learner_id"], row["steps"]) for row in world.syncer.status()["learners"]] == [(1, 8)]

@@ -154,6 +154,10 @@ class LearnerState:
         return is_healed and (self.started_at is not None or self.released) and not self._priority_operations
 
     @property
+    def _holds_global_parameters(self) -> bool:
+        return any(fragment.applied.version.incarnation for fragment in self.fragments)
+
+    @property
     def has_final_values(self) -> bool:
         """Whether the run has finished and all final global updates have been applied or scheduled."""
         return self.released and all(fragment.arrival is None for fragment in self.fragments)
@@ -201,13 +205,16 @@ class LearnerState:
         held = tuple(fragment.applied.version for fragment in self.fragments)
         applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
         kept = tuple(fragment.index for fragment in self.fragments if fragment.applied.keeps_local)
-        hello = replace(self._hello, run_key=self.welcome.run_key) if self.welcome else self._hello
+        hello = self._hello  # with the run key of its checkpoint, until that checkpoint's parameters are replaced
+        if self.welcome and self._holds_global_parameters:
+            hello = replace(hello, run_key=self.welcome.run_key)
         return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at, kept=kept)
 
     def link_down(self, now: float, *, is_starting: bool = False) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
         self.link.down_since = now if self.link.is_up or is_starting else self.link.down_since
         self.link.is_up = False
+        self._priority_operations.pop(OperationKind.SUPPLY, None)  # the syncer asks again if it needs this model
         for fragment in self.fragments:
             fragment.ask = None
 
@@ -269,8 +276,9 @@ class LearnerState:
             )
         elif message.legacy_digest not in ("", self.welcome.legacy_digest):
             raise LearnerRefusedError("The syncer now serves a different run. Restart this learner to join it.")
-        if self.welcome is None or self.welcome.total_steps != message.total_steps:
-            self._prioritize(OperationKind.WELCOME)  # all ranks need the run's length
+        # Until a run has published parameters it may begin again, with another id and data plan.
+        if self.welcome is None or not self._holds_global_parameters or self.welcome.total_steps != message.total_steps:
+            self._prioritize(OperationKind.WELCOME)  # all ranks need the run's settings
         self.welcome = message
 
     def _on_publication(self, message: ms.Publication) -> Action | None:

@@ -308,9 +308,10 @@ class Exchange:
             else:
                 if self.progress.link.is_up:
                     logger.warning(
-                        "[learner %d] disconnected from the syncer: %s; training continues",
+                        "[learner %d] disconnected from the syncer: %s; %s",
                         self._learner_id,
                         event.reason,
+                        "training continues" if self.progress.has_trained else "reconnecting",
                     )
                 self.progress.link_down(time.monotonic(), is_starting=event.is_starting)
             self._notify()

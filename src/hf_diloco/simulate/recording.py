@@ -230,7 +230,8 @@ class Recording:
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
         process = self._by_incarnation[event.incarnation]
-        process.data_plan = process.data_plan or event.plan
+        if process.data_plan is None or not process.last_arrivals:  # a learner keeps its plan once it holds a fragment
+            process.data_plan = event.plan
 
     def _on_data(self, number: int, event: events.Data) -> None:
         for record, step in enumerate(event.report.steps, event.report.first_record):

@@ -153,7 +153,7 @@ class Replay:
             self.initial_model.take_statistic(learner.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
             learner.is_done = True
-        elif self.initial_model.take(learner.learner_id, message, payload, self.state):
+        elif self.initial_model.take(message, payload, self.state):
             self._check_initial()
         has_new_values, self._has_new_values = self._has_new_values, False
         for one in self._learners.values() if has_new_values else [learner]:

@@ -29,7 +29,6 @@ class InitialModel:
         self._statistics: dict[int, dict[str, Tensor]] = {}  # from learners that finished
         self._early_statistics: dict[int, dict[str, Tensor]] = {}  # from learners that left early
         self.final_buffers: Tensor | None = None  # the averaged buffers in safetensors format, for the learners
-        self._supplier: int | None = None
         self._fragments: set[int] = set()
 
     def restore(self, constants: dict[str, Tensor], files: dict[str, bytes], running: Iterable[str]) -> None:
@@ -38,22 +37,16 @@ class InitialModel:
         self.running = set(running)
         self.complete = True
 
-    def take(self, learner_id: int, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
+    def take(self, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
         """Store one message of the initial model upload, and return whether it completes the upload.
 
-        The upload starts over if the message is from a different learner. Raises ``MessageError`` if the payload is
-        missing, has the wrong size or is not finite, or if the upload ends before all fragments were sent.
+        Raises ``MessageError`` if the payload is missing, has the wrong size or is not finite, or if the upload ends
+        before all fragments were sent.
         """
         if self.complete:
             if isinstance(message, ms.SupplyFile) and payload is not None:  # training has changed the configuration
                 self._take_file(message.name, payload)
             return False
-        if learner_id != self._supplier:
-            self._supplier = learner_id
-            self._fragments = set()
-            self.constants = {}
-            self.files = {}
-            self.running = set()
         if payload is None:
             raise MessageError(f"{type(message).__name__} needs a payload")
         if isinstance(message, ms.SupplyFragment):

@@ -147,6 +147,24 @@ class RunCoordinator:
         assert self.run_spec.config.total_steps is not None
         return min(self.rounds.outer_step, self.run_spec.config.total_steps)
 
+    @property
+    def has_lost_first_learner(self) -> bool:
+        """Whether the learner that defined a new run was refused, or left before it had sent the initial model."""
+        return not self.initial_model.complete and not self._is_connected(self.run_spec.learner_id)
+
+    def abandon(self) -> None:
+        """Give up a run that has no initial model, and disconnect its learners so that they introduce themselves again.
+
+        Another learner cannot send the model instead: the run's step and data position belong to the first one's.
+        """
+        reason = f"the run begins again, because learner {self.run_spec.learner_id} left without sending the model"
+        waiting = [learner_id for learner_id in self.rounds.members if self._is_connected(learner_id)]
+        for learner_id in waiting:
+            self._links.drop(learner_id, reason)
+        for learner_id in waiting:
+            self.disconnect(learner_id, reason)
+        self.close()
+
     def refusal_by_history(self, hello: ms.Hello) -> ms.Refused | None:
         """Return the refusal for a learner whose parameters or checkpoint do not fit the run's history, if any."""
         newest = max(self._lost_until, *(version.outer_step for version in self.state.versions))
@@ -283,7 +301,9 @@ class RunCoordinator:
                 self._on_initial_model(learner_id, message, payload)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
-        if self.initial_model.take(learner_id, message, payload, self.state):
+        if not self.initial_model.complete and learner_id != self.run_spec.learner_id:
+            return  # it answers the request of a run that was abandoned
+        if self.initial_model.take(message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._constants.answer_all(supplier=learner_id)
             self._handle(learner_id, message)

@@ -270,6 +270,9 @@ class Syncer:
             self._run.tick()
         if self._run is not None:
             self._run.poll()
+            if self._run.has_lost_first_learner:
+                self._run.abandon()
+                self._run = None  # the next learner to connect defines the run
 
     def _on_link_event(self, event: LinkEvent) -> None:
         if isinstance(event, Received):
@@ -290,10 +293,6 @@ class Syncer:
                 event.release()
         elif isinstance(event, LinkDown) and self._run is not None:
             self._run.disconnect(event.learner_id, event.reason)
-            if not self._run.initial_model.complete and not any(
-                other.linked for other in self._run.rounds.members.values()
-            ):
-                self._run = None  # the next learner defines the run
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
         if self._awaits_extension:
