@@ -96,8 +96,9 @@ def test_branch_needs_its_own_output_directory(tmp_path, scripted, saved_by):
     scripted.run_key, scripted.ends_at = "a/0/100", 2
     Path(train(tmp_path).args.output_dir).rename(tmp_path / "out" / saved_by)
     scripted.ancestry = Ancestry("b", (Fork("branch", "a", 2, 2),))
-    with pytest.raises(ConfigError, match=r"checkpoint-2 belongs to the run .* their own output directory"):
+    with pytest.raises(ConfigError, match=r"checkpoint-2 belongs to the run .* their own output directory") as refusal:
         train(tmp_path)
+    assert refusal.value.exit_code == 78
 
 
 @pytest.mark.parametrize(("kind", "starts_at"), [("rollback", 2), ("rollback", 7), ("restore", 2)])

@@ -91,9 +91,15 @@ def keep_copy(checkpoint: Path, saved: Mapping[str, Any]) -> None:
         logger.info("%s belongs to another run. A copy is kept in %s.", checkpoint, target)
 
 
+class _SharedWithParentError(ConfigError):
+    """A branch was given the output directory of the original run. Restarting the learner does not help."""
+
+    exit_code = 78
+
+
 def shared_with_parent_error(checkpoint: Path) -> ConfigError:
     """Return the error for a learner of a branch that would save among the checkpoints of the original run."""
-    return ConfigError(
+    return _SharedWithParentError(
         f"{checkpoint} belongs to the run that this one was branched from, and saving beside it could overwrite or "
         "delete that run's checkpoints. Give the learners of the branch their own output directory. They can still "
         "resume from this checkpoint by its path."
