@@ -157,6 +157,7 @@ def test_branch_continues_a_checkpoint_and_leaves_its_parent_unchanged(hf_diloco
         status = start_and_stop(branch)
         assert (status.state, status.outer_step, status.syncer_restarts) == ("stopped", step, 0)
     assert status.tokens.merged == parent.load_status().tokens.merged
+    assert {row.state for row in status.learners} == {"left"}
     assert [one.num_trained for one in status.coverage] == [one.num_trained for one in saved.facts.coverage]
     continued = latest_run(branch)
     torch.testing.assert_close(continued.fragment(1).tensors, saved.fragment(1).tensors, rtol=0, atol=0)

@@ -49,6 +49,11 @@ class Ancestry(NamedTuple):
         return self.forks[-1].incarnation if self.forks else 0
 
     @property
+    def began_as_branch(self) -> bool:
+        """Whether the run was branched from another, and has not been rolled back since."""
+        return next((fork.kind for fork in reversed(self.forks) if fork.kind in ("branch", "rollback")), "") == "branch"
+
+    @property
     def tokens_undone(self) -> int:
         """The number of merged tokens that rollbacks have discarded."""
         return sum(fork.tokens_undone for fork in self.forks)

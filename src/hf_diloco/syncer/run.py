@@ -516,6 +516,8 @@ class RunCoordinator:
         members = {
             who: (member.state(now), "" if is_over else member.note(now)) for who, member in self.rounds.members.items()
         }
+        if self.ancestry.began_as_branch:  # it counts the original run's learners, but expects none of them
+            members = dict.fromkeys(self.ledger.accounts, ("left", "trained the original run")) | members
         if (evaluator := self._evaluations.evaluator) is not None and not is_over:
             state, note = members[evaluator]
             if self._evaluations.has_begun or not note:
