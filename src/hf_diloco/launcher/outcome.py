@@ -54,7 +54,9 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     trained = f"Trained on {count(status.tokens.merged)} tokens"
     if status.coverage:
         trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
-    if losses := [value for row in status.learners if (value := number(row.loss)) is not None]:
+    # The loss of a learner that left long ago, or trained the original of a branch, describes an earlier model.
+    latest = [row for row in status.learners if row.learner_id in status.last_participants] or status.learners
+    if losses := [value for row in latest if (value := number(row.loss)) is not None]:
         trained += f"; last training loss {loss(statistics.fmean(losses))}"
     if status.eval_loss is not None:
         trained += f"; last evaluation loss {loss(status.eval_loss)}"

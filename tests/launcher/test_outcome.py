@@ -1,0 +1,16 @@
+"""Tests for the summary that ends a run."""
+
+import pytest
+
+from hf_diloco.launcher.outcome import RunResult, progress_lines
+from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize(("last_participants", "expected"), [([1, 2], "2.5000"), ([], "4.0000")])
+def test_last_training_loss_is_that_of_the_learners_in_the_last_merge(last_participants, expected):
+    learners = [LearnerStatus(learner_id=index, loss=loss) for index, loss in enumerate([7.0, 2.0, 3.0])]
+    status = Status(merges=9, learners=learners, last_participants=last_participants)
+    result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
+    assert progress_lines(result, status, 0)[1].endswith(f"last training loss {expected}")
