@@ -143,7 +143,10 @@ def _read(run_dir: Path) -> dict[str, Any]:
 
         directory = RunDirectory(run_dir, create=False)
         if directory.has_tape:
-            raise ConfigError(f"{run_dir} was simulated, or its status was deleted. Use `hf-diloco report`.") from None
+            raise ConfigError(
+                f"{run_dir} has no status. If it is a new branch, start its syncer. If it was simulated, or its status "
+                "was deleted, use `hf-diloco report`."
+            ) from None
         if directory.checkpoints.is_dir():
             return {}
         raise ConfigError(f"{run_dir} is not a run directory. Pass the --run-dir of a run.") from None
