@@ -65,4 +65,5 @@ def test_run_begins_again_if_its_first_learner_leaves_during_the_upload(tmp_path
     run_spec = latest_run(world.directory).run_spec
     assert (run_spec.learner_id, run_spec.hello.resumed_at) == (1, 0)
     assert [line["learner_id"] for line in world.tape("values")] == [1]
+    assert "before it had sent its model of step 5" in world.tape("warning")[0]["text"]
     assert [(row["learner_id"], row["steps"]) for row in world.syncer.status()["learners"]] == [(1, 8)]

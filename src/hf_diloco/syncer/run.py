@@ -157,7 +157,13 @@ class RunCoordinator:
 
         Another learner cannot send the model instead: the run's step and data position belong to the first one's.
         """
-        reason = f"the run begins again, because learner {self.run_spec.learner_id} left without sending the model"
+        first, step = self.run_spec.learner_id, self.run_spec.hello.resumed_at
+        if step and first in self.rounds.members:
+            self._tape.warn(
+                f"Learner {first} disconnected before it had sent its model of step {step}. The run begins again with "
+                "the model of the next learner that connects. If that is another one, you may want to start a new run."
+            )
+        reason = f"the run begins again, because learner {first} left without sending the model"
         waiting = [learner_id for learner_id in self.rounds.members if self._is_connected(learner_id)]
         for learner_id in waiting:
             self._links.drop(learner_id, reason)
@@ -206,6 +212,7 @@ class RunCoordinator:
         self._links.send(to_welcome, welcome)
         if warning := checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step):
             self._tape.warn(warning, [learner_id])
+            self._links.send([learner_id], ms.Notice(text=warning))
         self._shards.open_session(learner_id)
         self._handle(learner_id, hello)
 
