@@ -91,6 +91,8 @@ class _FinishedRun:
         for event in self._tape:
             if isinstance(event, events.Join):
                 joined.add(event.learner_id)
+            elif isinstance(event, events.Layout):  # the run begins, or begins again
+                joined.clear()
             elif isinstance(event, events.Recovered) and event.ancestry:
                 rollback = event.ancestry.last("rollback")
                 if rollback and rollback.incarnation == event.incarnation:
