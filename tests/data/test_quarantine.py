@@ -117,6 +117,29 @@ def test_broken_machine_consumes_no_data(failure):
     assert len(world.failures) >= 3
 
 
+@pytest.mark.parametrize("second", [104, 116, 140])
+def test_good_data_that_two_resets_discarded_is_trained_by_the_only_learner(second):
+    world = make_world("sequential", num_learners=1)
+    world.failure = lambda learner, _, example: "nan" if example in (100, second) else None
+    assert missing(world) == {*range(100, 100 + BATCH), *range(second, second + BATCH)}
+
+
+def test_two_unrelated_resets_consume_no_data():
+    world = make_world("sequential", num_learners=1)
+    world.failure = lambda learner, *_: "nan" if len(learner.batches) in (25, 44) else None
+    assert missing(world) == set()
+    assert len(world.failures) == 2
+
+
+def test_run_ends_if_its_only_learner_keeps_producing_nan():
+    world = make_world("sequential", num_learners=1)
+    world.failure = lambda learner, *_: "nan" if len(learner.batches) >= 30 else None
+    world.run()
+    (coverage,) = world.data.coverage()
+    assert (coverage.num_skipped, coverage.num_trained + coverage.num_unread) == (0, SIZE)
+    assert len(world.learners[0].batches) <= 3 * SIZE // BATCH
+
+
 def check_frequent_kills(seed):
     rng = random.Random(seed)
     world = make_world(size=800, num_learners=rng.randint(1, 3))

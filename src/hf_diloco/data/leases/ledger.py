@@ -243,7 +243,7 @@ class DataLedger:
                     skipping.forget_repaired(data, SpanSet.of(step.spans))
                 self._taken_of(reader.dataset).add(step.spans)
                 if step.spans and step.step > reader.fault_step:
-                    reader.has_trained, reader.num_faults = True, 0
+                    reader.has_trained, reader.num_faults, reader.has_retried = True, 0, False
                 continue
             self._taken.clear()
             # Merges that the syncer lost are not the learner's fault. One bad batch explains a rejection too, but after
@@ -252,6 +252,18 @@ class DataLedger:
                 reader.failed_twice.add(reader.failed_once.common(step.spans))
                 reader.failed_once.add(step.spans)
                 data.quarantine.watched.add(step.spans)
+        self._retry_failed(reader)
+
+    def _retry_failed(self, reader: Reader) -> None:
+        """Let a healthy learner that has no other data try again what it has failed on twice.
+
+        A reset discards all unmerged steps, so two unrelated faults can hit the same good data. Each further retry
+        requires a merged step since the last one, so a broken learner still stops.
+        """
+        if not reader.failed_twice or not reader.is_healthy or reader.has_retried:
+            return
+        if not (reader.held or reader.unmerged or self._free(reader)):
+            reader.failed_twice, reader.has_retried = SpanSet(), True
 
     def _trial(self, learner_id: int, *, is_last: bool = False) -> Spans:
         dataset = self._readers[learner_id].dataset

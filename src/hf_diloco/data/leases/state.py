@@ -28,12 +28,13 @@ class Reader:
     read_until: int = 0  # the position after its latest step
     discarded_steps: SpanSet = field(default_factory=SpanSet)  # missing from the merges of some fragment
     failed_once: SpanSet = field(default_factory=SpanSet)  # positions of discarded steps
-    failed_twice: SpanSet = field(default_factory=SpanSet)  # never leased to it again, so a broken learner stops
+    failed_twice: SpanSet = field(default_factory=SpanSet)  # not leased to it again, so a broken learner stops
     shards: str = ""  # digest of its list of files
     has_trained: bool = False  # one of its steps has been merged in every fragment
     num_faults: int = 0  # since the last such step
     fault_step: int = 0  # the step of its latest fault
     components: tuple[int, ...] = ()  # of each of its sources
+    has_retried: bool = False  # it was given `failed_twice` once more, and none of its steps has been merged since
 
     @property
     def is_healthy(self) -> bool:
