@@ -16,6 +16,7 @@ from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.monitoring.formatting import count
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.syncer.disk import events
+from hf_diloco.syncer.disk.saved_run import latest_run
 from hf_diloco.syncer.disk.tape import read_events
 from simulation.disk import ROOT
 from simulation.scenario import BATCH_SIZE, NUM_MARKS
@@ -60,7 +61,9 @@ class _FinishedRun:
         layout = FragmentLayout.build(dict.fromkeys(self._model, (NUM_MARKS,)), len(self._model))
         self._fragments = [self._model[fragment.names[0]] for fragment in layout.fragments]
         self._marks = [Counter[int]() for _ in self._fragments]  # how often each fragment has merged each step
-        self._continues_lost_run = any(values[: run.first_mark].any() for values in self._fragments)
+        # A checkpoint has no marks if a reset has discarded all of its steps.
+        began_later = run.has_had("lose_run") and latest_run(run.directory).facts.workload.first_step > 0
+        self._continues_lost_run = began_later or any(values[: run.first_mark].any() for values in self._fragments)
 
     def check(self) -> None:
         self._check_end()
@@ -196,7 +199,9 @@ class _FinishedRun:
                 num_missing = trained[pid] - self._tokens_in_model(pid)
                 expect(num_missing <= row.tokens_lost + 1, f"losses: {num_missing:g} tokens are missing: {row}")
                 has_taken_part = self._tokens_in_model(pid) > 0  # else it may have joined during the final merges
-                if has_taken_part and not run.has_had(*_MAY_LOSE_STEPS) and "eval_every" not in run.options:
+                may_lose_steps = run.has_had(*_MAY_LOSE_STEPS) or "eval_every" in run.options
+                # The cause is in the learner's last report, which is lost if its connection breaks before its goodbye.
+                if has_taken_part and not may_lose_steps and row.state == "left":
                     expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
 
         scenario = self._world.scenario

@@ -30,7 +30,8 @@ def check_mirror(world: World) -> None:
     run, bucket = world.main, world.bucket
     expect(world.user_files.items() <= bucket.objects.items(), "mirror deletes: the user's files are gone")
     expect(bucket.writers <= {run.syncer.name}, f"mirror owner: it was changed by {sorted(bucket.writers)}")
-    if run.has_had("fill_disk") and any("The mirror lacks" in line for line in run.syncer.process.output):
+    printed = [*run.syncer.process.output, *run.syncer.process.warnings]
+    if run.has_had("fill_disk") and any("The mirror lacks" in line for line in printed):
         return  # the syncer has reported the failure, but a full disk can keep it from updating the status too
     if not reports_success(world):
         is_excused = max(bucket.fails_until, bucket.denies_deletes_until, world.expired_at) > 0

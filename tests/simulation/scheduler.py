@@ -32,6 +32,7 @@ class Process:
     at_exit: list[Callable[[], object]] = field(default_factory=list)
     before_write: Callable[[str], None] = lambda _: None
     output: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)  # logged ones, which a command prints too
 
     def kill(self) -> None:
         """End all threads where they are. This does not return if one of them calls it."""

@@ -177,5 +177,7 @@ class _Log(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if (process := current_process()) is not None:
             scheduler.note(f"{process.name}: {record.getMessage()}", is_detail=True)
+            if record.levelno >= logging.WARNING:
+                process.warnings.append(record.getMessage())
             if record.exc_info:
                 scheduler.fail(f"crash: {process.name} logged {record.exc_info[1]!r}\n{self.format(record)}")
