@@ -5,8 +5,9 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from hf_diloco.core import messages as ms
@@ -53,6 +54,10 @@ class Distribution:
         """Restore the data assignments from a checkpoint and replay later events, skipping merges that were lost."""
         self._ledger = replay_data(self._run_spec.config, state, since, merges)
         self._bad_data.on_restored(self._ledger)
+
+    def recount(self, tape: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
+        """Build the data assignments again from the whole tape, skipping merges that were lost."""
+        self.restore(DataState(), _since_last_beginning(tape), merges)
 
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Return an error message if a learner's data does not match the run, otherwise ``None``."""
@@ -341,6 +346,19 @@ def replay_data(
                 ledger.skip(event.item)
     ledger.on_restart()
     return ledger
+
+
+def _since_last_beginning(tape: Iterable[events.Event]) -> Iterator[events.Event]:
+    """Omit the events of beginnings that were abandoned, whose learners may have had other positions in the data."""
+    remaining = iter(tape)
+    before_first_merge: list[events.Event] = []
+    for event in remaining:
+        if isinstance(event, events.Layout):
+            before_first_merge.clear()
+        before_first_merge.append(event)
+        if isinstance(event, events.Round):
+            break
+    return chain(before_first_merge, remaining)
 
 
 def _record_merge(ledger: DataLedger, merge: events.Round) -> None:

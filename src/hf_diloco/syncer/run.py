@@ -23,7 +23,6 @@ from hf_diloco.core.ending import SaveFinal
 from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.core.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.core.shards import COORDINATOR, fragments_of
-from hf_diloco.data.leases.state import DataState
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.syncer.accounting import Ledger
@@ -135,7 +134,7 @@ class RunCoordinator:
         if saved.counts_lost_merges(directory.tape):
             merges = read_history(directory.tape).merges
             self.ledger.recount(merges)
-            self.data.restore(DataState(), read_events(directory.tape), merges)
+            self.data.recount(read_events(directory.tape), merges)
         self._overlap.restore(saved.facts.trained_sample)
         self._updates.detector.restore(saved.facts.norms, recovery.norms())
         self._lost_until = recovery.lost_until
