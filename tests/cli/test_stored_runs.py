@@ -24,10 +24,17 @@ from hf_diloco.syncer.disk.tape import Tape, read_events
 from hf_diloco.syncer.mirror.restore import restore_if_empty
 
 NUM_STEPS = {"b697e99": 120, "2546aff": 120}
-BY_EPOCHS = ("58eaa23", "e0bdd8e", "aed0e0f")  # their number of steps depends on the learners' speeds
+BY_EPOCHS = ("58eaa23", "e0bdd8e", "aed0e0f", "b0a7560")  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
-FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2, "aed0e0f": 3}
-MERGE_RULES = {"b697e99": "rda-per-tensor", "2546aff": "rda", "58eaa23": "auto", "e0bdd8e": "auto", "aed0e0f": "auto"}
+FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2, "aed0e0f": 3, "b0a7560": 4}
+MERGE_RULES = {
+    "b697e99": "rda-per-tensor",
+    "2546aff": "rda",
+    "58eaa23": "auto",
+    "e0bdd8e": "auto",
+    "aed0e0f": "auto",
+    "b0a7560": "auto",
+}
 
 
 def backed_up_files(run):
