@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.monitoring.formatting import shorter
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 EXAMPLES = Path(__file__).resolve().parent
 SCRIPT = EXAMPLES / "pretrain_clm.py"
@@ -153,8 +153,8 @@ def check_model(run_dir: Path, checks: Checks) -> None:
     import torch
     from transformers import AutoModelForCausalLM
 
-    from hf_diloco.syncer.disk.run_directory import RunDirectory
-    from hf_diloco.syncer.disk.saved_run import latest_run
+    from hf_diloco.storage.run_directory import RunDirectory
+    from hf_diloco.storage.saved_run import latest_run
 
     model: Any = AutoModelForCausalLM.from_pretrained(run_dir / "model")
     with warnings.catch_warnings():

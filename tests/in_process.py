@@ -12,11 +12,11 @@ import threading
 import torch
 from torch import Tensor
 
-from hf_diloco.core.message_json import from_wire, to_wire
-from hf_diloco.core.messages import Message
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.links.inbox import LentReceived
+from hf_diloco.protocol.message_json import from_wire, to_wire
+from hf_diloco.protocol.messages import Message
 
 _POISON = 0xA5  # overwrites released payloads, to expose any later read
 

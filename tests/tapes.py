@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hf_diloco.core.messages import RoundId, Version
-from hf_diloco.syncer.disk import events
+from hf_diloco.protocol.messages import RoundId, Version
+from hf_diloco.storage import events
 
 NUM_FRAGMENTS = 8
 

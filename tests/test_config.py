@@ -4,7 +4,7 @@ import pytest
 
 from hf_diloco.config import DiLoCoPlugin, read_secret_file, split_address
 from hf_diloco.errors import ConfigError
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 

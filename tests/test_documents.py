@@ -27,7 +27,7 @@ RETIRED = (
     "anew|foret[eo]l[ld]|nobody|somebody|everybody|whoever|data sets?|thin lines?|go(?:es)? on|takes? leave|for good|"
     "called off|told to stop|the screen|same bits|strangers?|storms?|door|couriers?|gateways?|rpc_role"
 )
-WIRE_FIELDS = {SOURCE / "core/messages.py": {"for_good"}, SOURCE / "syncer/disk/events.py": {"for_good"}}
+WIRE_FIELDS = {SOURCE / "protocol/messages.py": {"for_good"}, SOURCE / "storage/events.py": {"for_good"}}
 
 
 def found(pattern: str) -> list[tuple[Path, str]]:

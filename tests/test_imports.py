@@ -21,8 +21,11 @@ SOURCE = Path(hf_diloco.__file__).parent
 LAYERS = (
     ("errors", "_deprecated"),
     ("core", "libraries"),
+    ("algorithm",),
+    ("protocol",),
     ("config", "kernels", "processes"),
     ("links", "model", "data"),
+    ("storage",),
     ("learner", "syncer"),
     ("integrations", "simulate", "report"),
     ("chaos", "monitoring"),
@@ -36,7 +39,8 @@ MAY_IMPORT = {
 }
 IMPURE = ("time", "threading", "os", "logging", "torch.distributed", "socket", "subprocess", "asyncio", "random")
 MODULES = sorted(SOURCE.rglob("*.py"))
-PURE_MODULES = [path for path in MODULES if path.parent in (SOURCE / "core", SOURCE / "data" / "leases")]
+PURE_PACKAGES = ("core", "algorithm", "protocol", "data.leases")
+PURE_MODULES = [path for name in PURE_PACKAGES for path in sorted((SOURCE / name.replace(".", "/")).rglob("*.py"))]
 
 
 @functools.cache
@@ -78,7 +82,7 @@ def test_no_import_cycles():
         module: {name if name in paths else name.rpartition(".")[0] for name in imported_names(path)} & paths.keys()
         for module, path in paths.items()
     }
-    assert "hf_diloco.core.messages" in graph["hf_diloco.core.rounds"]
+    assert "hf_diloco.protocol.messages" in graph["hf_diloco.protocol.syncer.rounds"]
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError with the modules of a cycle
 
 
@@ -87,7 +91,8 @@ def test_state_machines_import_no_io_time_or_random_modules(path):
     impure = {name for name in imported_names(path) for no in IMPURE if name == no or name.startswith(no + ".")}
     assert not impure
     ours = {name.removeprefix("hf_diloco.") for name in imported_names(path) if name.startswith("hf_diloco.")}
-    assert not {name for name in ours if not name.startswith(("core.", "data.leases.", "errors.", "_deprecated."))}
+    allowed = tuple(f"{package}." for package in (*PURE_PACKAGES, "errors", "_deprecated"))
+    assert not {name for name in ours if not name.startswith(allowed)}
 
 
 def test_timeouts_do_not_use_the_wall_clock():
@@ -97,11 +102,11 @@ def test_timeouts_do_not_use_the_wall_clock():
         "chaos/injector.py",
         "cli/doctor.py",
         "monitoring/status.py",
-        "syncer/disk/status_file.py",
-        "syncer/disk/tape.py",
-        "syncer/mirror/background.py",
-        "syncer/mirror/ownership.py",
-        "syncer/mirror/upload.py",
+        "storage/status_file.py",
+        "storage/tape.py",
+        "storage/mirror/background.py",
+        "storage/mirror/ownership.py",
+        "storage/mirror/upload.py",
         "syncer/service.py",
     }
 

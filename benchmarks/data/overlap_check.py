@@ -20,11 +20,11 @@ import msgspec
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from hf_diloco.core.message_json import from_wire, to_wire
-from hf_diloco.core.messages import TrainedExamples
 from hf_diloco.data.overlap.sample import SAMPLE_SIZE
 from hf_diloco.learner.data.overlap import OverlapReporter
-from hf_diloco.syncer.overlap import OverlapCheck
+from hf_diloco.protocol.message_json import from_wire, to_wire
+from hf_diloco.protocol.messages import TrainedExamples
+from hf_diloco.syncer.data.overlap import OverlapCheck
 
 PLANTED_SHARE = 0.2
 NUM_TIMED_STEPS = 400

@@ -46,9 +46,9 @@ def read_files(directory: Path, num_rows: int) -> tuple[float, float]:
     os.environ["HF_HUB_OFFLINE"] = "1"
     from datasets import load_dataset
 
-    from hf_diloco.core.data_records import FILE_SIZE, Lease
     from hf_diloco.data.readers.files.open_file import Findings, OpenFile
     from hf_diloco.data.readers.files.split_stream import SplitStream
+    from hf_diloco.protocol.data_records import FILE_SIZE, Lease
 
     pattern = str(directory / "*.parquet")
     stream = load_dataset("parquet", data_files=pattern, split="train", streaming=True, cache_dir=str(directory))

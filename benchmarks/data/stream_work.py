@@ -25,15 +25,15 @@ from datasets import IterableDataset, load_dataset
 from torch.utils.data import DataLoader
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.data_records import FILE_SIZE, DataSpec, FileList, FileWant, StepData, file_key, rest_of_file
-from hf_diloco.core.members import Member
-from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.file_stock import FileStock
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.stock import Outlook, Wanted
 from hf_diloco.data.readers.files.reader import FileReader
 from hf_diloco.data.sources.inspection import source_of
+from hf_diloco.protocol.data_records import FILE_SIZE, DataSpec, FileList, FileWant, StepData, file_key, rest_of_file
+from hf_diloco.protocol.messages import DataReport, DataRequest
+from hf_diloco.protocol.syncer.members import Member
 
 NUM_READERS = 8
 DOCUMENTS_PER_BLOCK = 4

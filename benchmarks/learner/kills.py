@@ -32,7 +32,7 @@ import psutil
 import train_fixed_step
 from train_fixed_step import NUM_FRAGMENTS, SYNC_EVERY
 
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 SCRIPT = Path(train_fixed_step.__file__)
 HEALTHY_SECONDS = 25.0

@@ -31,17 +31,17 @@ import psutil
 import torch
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
-from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import digest, encoded_size
-from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.open_rounds import MergeRound
-from hf_diloco.core.rounds import Action, Rounds
+from hf_diloco.algorithm.codec import digest, encoded_size
 from hf_diloco.learner.leader import Leader
 from hf_diloco.links.base import Received, SyncerLinks
 from hf_diloco.links.syncer_end import RpcSyncerLinks
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.ending import SaveFinal
+from hf_diloco.protocol.syncer.open_rounds import MergeRound
+from hf_diloco.protocol.syncer.rounds import Action, Rounds
 from hf_diloco.simulate.plan import Needs
-from hf_diloco.syncer.admission import RunSpec
+from hf_diloco.storage.run_spec import RunSpec
 
 NUM_TENSORS = 96
 ROW_SIZE = 1024

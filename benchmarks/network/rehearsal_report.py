@@ -17,9 +17,9 @@ import torch
 from rehearsal_train import TOKENS_PER_STEP, blocks
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.status_file import Status, as_status
-from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.storage import events
+from hf_diloco.storage.status_file import Status, as_status
+from hf_diloco.storage.tape import read_events
 
 FASTEST, PREEMPTED, LATE = LEARNERS = range(3)
 _NUM_HELD_OUT = 128

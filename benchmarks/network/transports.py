@@ -39,11 +39,11 @@ import psutil
 import torch
 from emulated_path import NEAR, Link, emulated_path
 
-from hf_diloco.core.messages import Notice
 from hf_diloco.links import learner_end, syncer_end
 from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.loopback_check import wait_for
 from hf_diloco.links.port.token import make_certificate, write_token
+from hf_diloco.protocol.messages import Notice
 
 PLAIN_PORT = 7000
 STEPS_PER_TURN = 10

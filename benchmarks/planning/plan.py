@@ -38,7 +38,7 @@ import torch
 
 from hf_diloco import Run, SyncerConfig
 from hf_diloco.simulate.plan import Needs, Site
-from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
+from hf_diloco.storage.checkpoint import checkpoints_by_step
 
 TOLERANCE = 0.1
 WIDTH = 1024

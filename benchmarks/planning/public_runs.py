@@ -20,7 +20,7 @@ from typing import Any
 from torch import Tensor
 
 from hf_diloco.cli.options import as_flags
-from hf_diloco.core import messages as ms
+from hf_diloco.protocol import messages as ms
 from hf_diloco.simulate.plan import Needs, Site, recommended
 from hf_diloco.simulate.taped_run import TokenCounter
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun

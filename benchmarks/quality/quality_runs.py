@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from quality_tasks import TASKS, Learner, Muon, batches, evaluate
 from torch import Tensor
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.message_json import to_wire
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
 
 _ABSENCE_BEGINS_SECONDS = 150

@@ -27,8 +27,8 @@ from scripted_learners import ScriptedLearners
 from hf_diloco import SyncerConfig
 from hf_diloco.model.shapes import trained_shapes
 from hf_diloco.simulate.plan import Needs
-from hf_diloco.syncer.admission import layout_of
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import layout_of
 from hf_diloco.syncer.service import Syncer
 
 

@@ -29,7 +29,7 @@ class ScriptedLinks:
     def __init__(self, num_learners: int, on_idle) -> None:
         import torch
 
-        from hf_diloco.core.codec import encode
+        from hf_diloco.algorithm.codec import encode
 
         generator = torch.Generator().manual_seed(0)
         self.updates = [encode(torch.randn(WIDTH, generator=generator) * 1e-3, "bf16") for _ in range(101)]
@@ -39,8 +39,8 @@ class ScriptedLinks:
 
     def start(self, who: int) -> None:
         import hf_diloco
-        from hf_diloco.core import messages as ms
         from hf_diloco.links.base import LinkUp, Received
+        from hf_diloco.protocol import messages as ms
 
         self.steps[who], self.incarnations[who] = 0, secrets.token_hex(6)
         hello = ms.Hello(
@@ -51,8 +51,8 @@ class ScriptedLinks:
         self.events += [LinkUp(who), Received(who, hello)]
 
     def train(self, who: int, steps: int) -> None:
-        from hf_diloco.core import messages as ms
         from hf_diloco.links.base import Received
+        from hf_diloco.protocol import messages as ms
 
         self.steps[who] = steps
         step = self.began_at.get(who, 0) + steps
@@ -69,7 +69,7 @@ class ScriptedLinks:
     def _answers(self, who: int, message):
         import torch
 
-        from hf_diloco.core import messages as ms
+        from hf_diloco.protocol import messages as ms
 
         steps = self.steps[who]
         match message:
@@ -109,7 +109,7 @@ class ScriptedLinks:
 def serve(run_dir: Path, num_learners: int, num_merges: int) -> None:
     """Start or resume the run, and stop it after ``num_merges`` merges in total. There is one merge per step."""
     from hf_diloco import SyncerConfig
-    from hf_diloco.syncer.disk.run_directory import RunDirectory
+    from hf_diloco.storage.run_directory import RunDirectory
     from hf_diloco.syncer.service import Syncer
 
     def on_idle() -> None:
@@ -132,7 +132,7 @@ def replay(run_dir: Path, num_learners: int) -> None:
     """Replay the run as `hf-diloco replay` does, which verifies the digest of every merge."""
     from hf_diloco.simulate.recording import Recording
     from hf_diloco.simulate.replay import Replay
-    from hf_diloco.syncer.disk.tape import read_events
+    from hf_diloco.storage.tape import read_events
 
     links, verified = ScriptedLinks(num_learners, lambda: None), iter(range(1, sys.maxsize))
     recording = Recording(read_events(run_dir / "tape.jsonl"))
@@ -162,8 +162,8 @@ def main() -> None:
     if options.role == "replay":
         return replay(options.run_dir, options.learners)
 
-    from hf_diloco.syncer.disk.run_directory import RunDirectory
-    from hf_diloco.syncer.disk.tape import whole_bytes
+    from hf_diloco.storage.run_directory import RunDirectory
+    from hf_diloco.storage.tape import whole_bytes
 
     peaks = []
     with tempfile.TemporaryDirectory() as temporary:

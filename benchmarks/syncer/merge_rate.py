@@ -32,13 +32,13 @@ import torch
 from baseline import environments
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core import codec
+from hf_diloco.algorithm import codec
+from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.merge import MergeAccumulator
-from hf_diloco.core.messages import Version
 from hf_diloco.learner import exchange
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.protocol.messages import Version
+from hf_diloco.storage.global_model.state import GlobalState
 
 HAS_KERNELS = hasattr(exchange, "arithmetic_for")
 INDEPENDENT_ACTIONS = ("merge", "multiply")

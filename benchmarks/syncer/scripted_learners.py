@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import encode, encoded_size
+from hf_diloco.algorithm.codec import encode, encoded_size
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.links.base import LinkEvent, LinkUp, Received
+from hf_diloco.protocol import messages as ms
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 

@@ -105,9 +105,9 @@ def learn(learner_id: int, token: Path, num_parameters: int, done: threading.Eve
 
 
 def measure(num_shards: int, options: argparse.Namespace) -> Measurement:
-    from hf_diloco.syncer.disk import events
-    from hf_diloco.syncer.disk.checkpoint import checkpoint_paths
-    from hf_diloco.syncer.disk.tape import read_events
+    from hf_diloco.storage import events
+    from hf_diloco.storage.checkpoint import checkpoint_paths
+    from hf_diloco.storage.tape import read_events
 
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -34,7 +34,7 @@ from scripted_learners import ScriptedLearners
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.learner.joining import rpc_link
 from hf_diloco.links.base import LinkUp, Received
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
 NUM_FRAGMENTS = 24

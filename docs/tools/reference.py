@@ -14,10 +14,10 @@ import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig, errors
 from hf_diloco.cli.app import make_app
 from hf_diloco.cli.options import as_flags
-from hf_diloco.core.learner_counters import Counters
 from hf_diloco.core.settings import MAY_CHANGE, PRESETS
 from hf_diloco.monitoring.metrics import METRICS
-from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
+from hf_diloco.protocol.learner.counters import Counters
+from hf_diloco.storage.status_file import LearnerStatus, Status
 
 DOCS = Path(__file__).parents[1]
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"

@@ -15,7 +15,7 @@ from stored_runs import contents, unpack
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import Fault
 from hf_diloco.chaos.injector import FaultInjector
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.distributed
 

@@ -16,9 +16,9 @@ from hf_diloco.chaos.faults import Fault
 from hf_diloco.chaos.injector import InjectedFault
 from hf_diloco.chaos.report import accounting_errors, build_report, comparison, merged_tokens, render
 from hf_diloco.chaos.resources import ResourceMonitor
-from hf_diloco.core.messages import Version
-from hf_diloco.syncer.accounting import Account
-from hf_diloco.syncer.disk import events
+from hf_diloco.protocol.messages import Version
+from hf_diloco.storage import events
+from hf_diloco.syncer.status.accounting import Account
 
 pytestmark = pytest.mark.fast
 

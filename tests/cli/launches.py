@@ -10,8 +10,8 @@ import psutil
 from children import DEADLINE_SECONDS, Process, running_children, wait_until
 
 from hf_diloco.processes.target import RUNNER
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_tape
 
 TRAIN = Path(__file__).parent / "launched.py"
 

@@ -10,15 +10,15 @@ import torch
 import hf_diloco as library
 from hf_diloco.cli.app import COMMANDS
 from hf_diloco.cli.syncer import parse_listen
-from hf_diloco.core.messages import Hello
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port import handshake
-from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, save_run
-from hf_diloco.syncer.initialization import InitialModel
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import Facts, save_run
 
 pytestmark = pytest.mark.fast
 

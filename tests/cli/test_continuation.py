@@ -14,13 +14,13 @@ from stored_runs import RUNS, contents, unpack
 from hf_diloco.cli.syncer import _serve
 from hf_diloco.core.settings import config_from_dict
 from hf_diloco.report.timeline import Timeline
-from hf_diloco.syncer.disk.resumption import Resumption
-from hf_diloco.syncer.disk.rollback import all_checkpoints
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import latest_run, run_at_step
-from hf_diloco.syncer.disk.status_file import write_status
-from hf_diloco.syncer.disk.tape import Tape, read_events
-from hf_diloco.syncer.mirror.restore import restore_if_empty
+from hf_diloco.storage.rollback import all_checkpoints
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run, run_at_step
+from hf_diloco.storage.status_file import write_status
+from hf_diloco.storage.tape import Tape, read_events
+from hf_diloco.syncer.history.restore import restore_if_empty
+from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

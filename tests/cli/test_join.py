@@ -10,7 +10,7 @@ import pytest
 from children import Process, wait_until
 from launches import TRAIN
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 CLI = [sys.executable, "-m", "hf_diloco.cli.main"]
 # This script is killed on its first start, and then waits for the file `exit`.

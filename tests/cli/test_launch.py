@@ -10,8 +10,8 @@ import psutil
 import pytest
 from children import running_children, wait_until
 
-from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.distributed
 

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from hf_diloco.monitoring.status import remember_resume_command, statuses
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 

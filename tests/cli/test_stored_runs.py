@@ -12,16 +12,16 @@ from children import Process
 from safetensors.torch import load_file
 from stored_runs import FIXTURES, RUNS, contents, training_script, unpack
 
-from hf_diloco.core.codec import digest
+from hf_diloco.algorithm.codec import digest
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.report.page import short
-from hf_diloco.syncer.accounting import Account
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.run_format import RUN_FORMAT, check_format, upgrade_metadata
-from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.disk.tape import Tape, read_events
-from hf_diloco.syncer.mirror.restore import restore_if_empty
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_format import RUN_FORMAT, check_format, upgrade_metadata
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.tape import Tape, read_events
+from hf_diloco.syncer.history.restore import restore_if_empty
+from hf_diloco.syncer.status.accounting import Account
 
 NUM_STEPS = {"b697e99": 120, "2546aff": 120}
 BY_EPOCHS = ("58eaa23", "e0bdd8e", "aed0e0f", "b0a7560")  # their number of steps depends on the learners' speeds
@@ -132,7 +132,7 @@ def test_upgrade_keeps_the_whole_run_without_copying_its_weights(tmp_path, relea
 
 @pytest.mark.fast
 def test_long_tape_is_shared_with_the_backup_but_never_changed(tmp_path, monkeypatch):
-    monkeypatch.setattr("hf_diloco.syncer.disk.tape_parts.PART_BYTES", 10_000)
+    monkeypatch.setattr("hf_diloco.storage.tape_parts.PART_BYTES", 10_000)
     run = RunDirectory(unpack("e0bdd8e", "interrupted", tmp_path))
     original, recorded = contents(run.path), list(read_events(run.tape))
     backup = run.upgrade()

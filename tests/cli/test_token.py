@@ -13,7 +13,7 @@ from hf_diloco.links.port.acceptor import Acceptor
 from hf_diloco.links.port.inquiry import ask
 from hf_diloco.links.port.syncer_secret import FILE_VARIABLE, VARIABLE, SyncerSecret
 from hf_diloco.links.port.token import is_secret_file, make_certificate, read_token
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 

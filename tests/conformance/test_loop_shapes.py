@@ -22,7 +22,7 @@ from hf_diloco import DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.integrations.loop import attached
 from hf_diloco.processes.target import NOT_ATTACHABLE
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = [pytest.mark.conformance, pytest.mark.distributed, pytest.mark.long]

@@ -8,7 +8,7 @@ from observed_script import BATCH_SIZE, Observer, adapter, make_trainer
 from transformers import TrainerCallback
 from two_ways import intended, under_learners
 
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = [
     pytest.mark.conformance,

@@ -22,7 +22,7 @@ from in_process import InProcessHub
 
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
 DIFFERENCES = Path(__file__).parents[2] / "docs" / "differences.md"

@@ -4,14 +4,14 @@ from functools import partial
 import pytest
 import torch
 
-from hf_diloco.core.codec import slabs
+from hf_diloco.algorithm.codec import slabs
+from hf_diloco.algorithm.merge import MergeAccumulator
+from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.merge import MergeAccumulator
-from hf_diloco.core.outer import OuterOptimizer
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict, minimal_settings
 from hf_diloco.errors import ConfigError
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 

@@ -16,22 +16,6 @@ from functools import partial
 import msgspec
 from torch.utils.data import DataLoader, IterableDataset
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import (
-    FILE_SIZE,
-    DataFault,
-    DataSpec,
-    FileList,
-    Need,
-    file_key,
-    rest_of_file,
-)
-from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
-from hf_diloco.core.open_rounds import MergeRound
-from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import LearnerState, OperationKind
-from hf_diloco.core.rounds import Recovered, Rounds
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases.cursor import DataCursor
@@ -42,9 +26,25 @@ from hf_diloco.data.readers.files.windows import Windows
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.source import Source
-from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.data import Distribution
-from hf_diloco.syncer.disk import events
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import (
+    FILE_SIZE,
+    DataFault,
+    DataSpec,
+    FileList,
+    Need,
+    file_key,
+    rest_of_file,
+)
+from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
+from hf_diloco.protocol.learner.state import LearnerState, OperationKind
+from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.syncer.ending import SaveFinal
+from hf_diloco.protocol.syncer.open_rounds import MergeRound
+from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
+from hf_diloco.storage import events
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.data.distribution import Distribution
 
 NUM_FRAGMENTS = 2
 SYNC_EVERY = 4

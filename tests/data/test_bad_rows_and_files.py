@@ -15,13 +15,13 @@ from fsspec.implementations.memory import MemoryFileSystem
 from huggingface_hub.utils import httpx
 from torch._utils import ExceptionWrapper
 
-from hf_diloco.core.data_records import FILE_SIZE, Lease
 from hf_diloco.data.readers import read_errors
 from hf_diloco.data.readers.files import parquet
 from hf_diloco.data.readers.files.open_file import Findings, OpenFile
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.read_errors import Cause, cause_of
 from hf_diloco.learner.data.feed import is_blameless
+from hf_diloco.protocol.data_records import FILE_SIZE, Lease
 
 pytestmark = pytest.mark.fast
 

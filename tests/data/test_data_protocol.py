@@ -8,11 +8,11 @@ from data_world import SYNC_EVERY, World, hello
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases import positions
 from hf_diloco.data.readers.orders import permute
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import DataSpec
 
 pytestmark = pytest.mark.fast
 

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 from data_world import SYNC_EVERY, World, hello, sharded
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import FILE_SIZE, FileWant, StepData, file_key
 from hf_diloco.core.spans import size_of
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import Component, digest_of
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import FILE_SIZE, FileWant, StepData, file_key
 
 pytestmark = pytest.mark.fast
 

@@ -15,7 +15,6 @@ from accelerate import PartialState
 from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
-from hf_diloco.core.data_records import COMPONENT_SIZE, FILE_SIZE, DataPlan, Lease, split_keys
 from hf_diloco.data.readers import read_errors
 from hf_diloco.data.readers.files.names import keys_of, name_of
 from hf_diloco.data.readers.files.reader import FileReader
@@ -23,6 +22,7 @@ from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import COMPONENT_SIZE, FILE_SIZE, DataPlan, Lease, split_keys
 
 pytestmark = pytest.mark.fast
 

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 import torch
 
-from hf_diloco.core import messages as ms
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.overlap.digests import ExampleDigests
 from hf_diloco.data.overlap.sample import SAMPLE_SIZE, TrainedSample
 from hf_diloco.errors import MessageError
 from hf_diloco.learner.data.overlap import OverlapReporter
-from hf_diloco.syncer.overlap import OverlapCheck
+from hf_diloco.protocol import messages as ms
+from hf_diloco.syncer.data.overlap import OverlapCheck
 
 pytestmark = pytest.mark.fast
 

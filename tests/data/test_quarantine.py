@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 from data_world import World, hello, sharded
 
-from hf_diloco.core.data_records import DataSpec
+from hf_diloco.protocol.data_records import DataSpec
 
 pytestmark = pytest.mark.fast
 

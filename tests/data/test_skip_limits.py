@@ -5,15 +5,15 @@ import json
 import pytest
 from data_world import World, hello, sharded
 
-from hf_diloco.core.data_records import DataFault, DataSpec, RowCount, StepData
-from hf_diloco.core.messages import DataReport
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.data.leases.quarantine import Quarantine, Skipped
 from hf_diloco.data.leases.skip_limits import exceeded_limit
 from hf_diloco.data.leases.state import DatasetState, DataState
-from hf_diloco.syncer.data import Distribution
+from hf_diloco.protocol.data_records import DataFault, DataSpec, RowCount, StepData
+from hf_diloco.protocol.messages import DataReport
+from hf_diloco.syncer.data.distribution import Distribution
 
 pytestmark = pytest.mark.fast
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from children import Process, wait_until
 
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 SCRIPT = Path(__file__).parent / "train_tiny.py"
 SYNCER = ("-m", "hf_diloco.cli.main")

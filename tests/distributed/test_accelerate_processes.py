@@ -11,8 +11,8 @@ import torch
 from children import wait_until
 from processes import TWO_RANKS, start_script
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

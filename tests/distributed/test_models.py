@@ -16,10 +16,10 @@ import train_models
 import transformers as hf
 from processes import TWO_RANKS, Run
 
+from hf_diloco.algorithm.codec import encoded_size
 from hf_diloco.cli.export import export
-from hf_diloco.core.codec import encoded_size
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import SavedRun, latest_run
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import SavedRun, latest_run
 
 pytestmark = [
     pytest.mark.distributed,

@@ -16,9 +16,9 @@ from children import Process, wait_until
 from processes import SYNCER
 from seaweedfs import s3_server
 
-from hf_diloco.syncer.disk import tape_parts
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.mirror.store import Store
+from hf_diloco.storage import tape_parts
+from hf_diloco.storage.mirror.store import Store
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

@@ -17,8 +17,8 @@ from train_tiny import dataset
 from transformers import LlamaForCausalLM
 
 from hf_diloco import last_checkpoint
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

@@ -10,11 +10,11 @@ from children import Process, wait_until
 from processes import SYNCER
 from safetensors.torch import load_file
 
+from hf_diloco.algorithm.codec import digest
 from hf_diloco.chaos.report import accounting_errors
-from hf_diloco.core.codec import digest
-from hf_diloco.syncer.accounting import Account
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.syncer.status.accounting import Account
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

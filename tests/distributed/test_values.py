@@ -9,8 +9,8 @@ import pytest
 import torch
 from processes import start_script
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.distributed
 

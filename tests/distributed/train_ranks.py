@@ -21,7 +21,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
-from hf_diloco.core.codec import digest
+from hf_diloco.algorithm.codec import digest
 
 KINDS = ["plain", "compile", "ddp", "lora", "fsdp2", "zero3"]  # "lora" uses two ranks
 EVALUATED = 99  # seed of the evaluation set

@@ -13,7 +13,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin, last_checkpoint
-from hf_diloco.core.codec import digest
+from hf_diloco.algorithm.codec import digest
 
 
 class Pace(TrainerCallback):

@@ -13,7 +13,7 @@ import transformers as hf
 from children import Process, wait_until
 
 from hf_diloco.processes.target import ATTACHED, RUNNER
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 SCRIPTS = Path(__file__).with_name("scripts")
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"

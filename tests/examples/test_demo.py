@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from transformers import AutoModelForCausalLM
 
-from hf_diloco.core.codec import digest
+from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = [pytest.mark.examples, pytest.mark.long, pytest.mark.alone]
 

@@ -17,7 +17,7 @@ from recipes import NO_TELEMETRY, NUM_EXAMPLES, RECIPES, install
 from safetensors.torch import load_file
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.long, pytest.mark.distributed, pytest.mark.timeout(3600)]
 

@@ -11,8 +11,8 @@ from children import Process, wait_until
 from hub_models import download_model
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.distributed
 

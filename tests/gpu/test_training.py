@@ -13,7 +13,7 @@ from host_waits import host_waits
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
 
-from hf_diloco.core.progress import LearnerState
+from hf_diloco.protocol.learner.state import LearnerState
 
 SCRIPT = Path(__file__).with_name("train_once.py")
 

@@ -4,7 +4,7 @@ import contextlib
 
 import torch
 
-from hf_diloco.core.ancestry import Ancestry
+from hf_diloco.protocol.ancestry import Ancestry
 
 
 class ScriptedLearner:

@@ -24,8 +24,8 @@ from transformers import default_data_collator, get_scheduler
 from hf_diloco import DiLoCo, SyncerConfig
 from hf_diloco.data.partition.datasets import shard_dataset
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_tape
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

@@ -16,7 +16,7 @@ from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, MessageError, UnsupportedError
 from hf_diloco.integrations.shared.model_files import model_files
 from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.syncer.export import export_model
+from hf_diloco.syncer.export.model_directory import export_model
 
 pytestmark = [
     pytest.mark.fast,

@@ -23,8 +23,6 @@ from trainers import make_data, make_model, make_trainer, plugin
 from transformers import HfArgumentParser, Trainer, TrainerCallback, TrainingArguments, get_scheduler
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin, SyncerConfig
-from hf_diloco.core import messages as ms
-from hf_diloco.core.pace import Clock
 from hf_diloco.errors import (
     ConfigError,
     DiLoCoError,
@@ -38,7 +36,9 @@ from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.links.base import LinkUp
 from hf_diloco.links.syncer_end import RpcSyncerLinks
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.pace import Clock
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

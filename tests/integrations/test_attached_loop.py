@@ -20,12 +20,12 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import get_scheduler
 
 from hf_diloco import DiLoCoPlugin
-from hf_diloco.core.messages import Update
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import inferred_length
 from hf_diloco.integrations.shared import refusals
 from hf_diloco.processes.target import NOT_ATTACHABLE
+from hf_diloco.protocol.messages import Update
 
 pytestmark = pytest.mark.fast
 

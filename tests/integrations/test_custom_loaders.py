@@ -22,7 +22,6 @@ from torch.utils.data import (
 )
 
 from hf_diloco import shard_dataset
-from hf_diloco.core.data_records import DataPlan
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.fingerprint import probe_table
@@ -30,6 +29,7 @@ from hf_diloco.data.sources.inspection import NotDistributableError, source_of
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.integrations.shared.distribution import _agree
+from hf_diloco.protocol.data_records import DataPlan
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 

@@ -13,7 +13,7 @@ import transformers as hf
 from trainers import Run, plugin
 
 from hf_diloco import DiLoCoCallback, shard_dataset
-from hf_diloco.syncer.export import export_model
+from hf_diloco.syncer.export.model_directory import export_model
 
 pytestmark = [
     pytest.mark.long,

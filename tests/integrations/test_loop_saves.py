@@ -11,12 +11,12 @@ import torch
 from accelerate.utils import ProjectConfiguration
 from test_attached_loop import PER_EPOCH, SIZE, Script, accelerator, assert_rejected, epochs  # noqa: F401
 
-from hf_diloco.core.ancestry import Ancestry, Fork
 from hf_diloco.errors import ConfigError, LearnerRefusedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.state_directories import STATE_FILE
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.processes import lifecycle
+from hf_diloco.protocol.ancestry import Ancestry, Fork
 
 pytestmark = pytest.mark.fast
 

@@ -7,8 +7,8 @@ from test_distributed_data import connection, learner, table
 from hf_diloco import shard_dataset
 from hf_diloco.launcher.outcome import RunResult, caveats
 from hf_diloco.monitoring.formatting import overlap_line
-from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.disk.status_file import as_status
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.status_file import as_status
 
 pytestmark = pytest.mark.fast
 

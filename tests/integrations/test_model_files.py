@@ -12,7 +12,7 @@ from transformers import AutoTokenizer, BertConfig, BertTokenizer, DataCollatorW
 from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.integrations.shared.model_files import model_files
 from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.syncer.export import export_model
+from hf_diloco.syncer.export.model_directory import export_model
 
 SMALL = {"vocab_size": 8, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 16}
 

@@ -11,10 +11,10 @@ from transformers import TrainerCallback
 from transformers.integrations import TensorBoardCallback
 
 from hf_diloco import DiLoCoCallback
-from hf_diloco.core.ancestry import Ancestry, Fork
-from hf_diloco.core.data_records import DataSpec
 from hf_diloco.errors import ConfigError, LearnerRefusedError
 from hf_diloco.integrations.shared.position import GONE_BACK, start_position
+from hf_diloco.protocol.ancestry import Ancestry, Fork
+from hf_diloco.protocol.data_records import DataSpec
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
 

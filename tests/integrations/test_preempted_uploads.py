@@ -11,10 +11,10 @@ from trainers import make_trainer, plugin
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, SyncerConfig
-from hf_diloco.core.messages import Update
 from hf_diloco.learner.notice import Notice
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.protocol.messages import Update
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_tape
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

@@ -12,7 +12,7 @@ from test_distributed_data import batches, connection, coverage, learner, reads,
 from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.results import RECORD
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 

@@ -7,7 +7,7 @@ import pytest
 from children import Process
 
 from hf_diloco.processes.target import ATTACHED, NOT_ATTACHABLE, RUNNER
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.distributed
 

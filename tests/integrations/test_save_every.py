@@ -3,7 +3,7 @@
 import pytest
 from trainers import Run
 
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
 

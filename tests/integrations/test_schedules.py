@@ -8,11 +8,11 @@ from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch import nn
 from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
 
-from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps
 from hf_diloco.integrations.transformers import DiLoCoCallback
+from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
 pytestmark = pytest.mark.fast
 

@@ -13,11 +13,11 @@ from torch import Tensor
 from trainers import make_model, make_trainer, plugin
 from transformers import TrainerCallback
 
-from hf_diloco.core.messages import Message, Update
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.integrations.transformers import DiLoCoCallback
 from hf_diloco.links.base import LinkEvent
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.protocol.messages import Message, Update
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

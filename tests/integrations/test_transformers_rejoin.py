@@ -10,7 +10,7 @@ from trainers import Run, adapter, make_model, mixtral
 from transformers import TrainerCallback
 
 from hf_diloco import last_checkpoint
-from hf_diloco.core.codec import digest
+from hf_diloco.algorithm.codec import digest
 
 pytestmark = [
     pytest.mark.fast,

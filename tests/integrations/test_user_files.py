@@ -11,7 +11,7 @@ from transformers import TrainingArguments
 from hf_diloco import DiLoCoCallback
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.user_files import link_user_files
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
 

@@ -23,8 +23,8 @@ from hf_diloco.data.partition.datasets import shard_dataset
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.transformers import DiLoCoCallback
 from hf_diloco.links.base import LinkDown
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_tape
 from hf_diloco.syncer.service import Syncer
 
 NUM_SAMPLES, LENGTH = 40, 8

@@ -12,17 +12,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core import codec
-from hf_diloco.core.arithmetic import Arithmetic
-from hf_diloco.core.codec import Encoded
+from hf_diloco.algorithm import codec
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.codec import Encoded
+from hf_diloco.algorithm.orthogonalize import orthogonalize_
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.messages import Version
-from hf_diloco.core.orthogonalize import orthogonalize_
 from hf_diloco.core.settings import MERGE_RULES, WIRE_FORMATS
 from hf_diloco.errors import MessageError
 from hf_diloco.kernels import fused
 from hf_diloco.kernels.pool import Pool
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.protocol.messages import Version
+from hf_diloco.storage.global_model.state import GlobalState
 
 pytestmark = pytest.mark.fast
 

@@ -15,7 +15,7 @@ from whole.in_process_world import RestartWorld, make_model, parameters, train
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import clean_environment
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 
 @pytest.mark.fast

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 from children import DEADLINE_SECONDS, wait_until
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 UNSHARE = ["unshare", "--net", "--uts", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
 _HEAD = "10.77.0.1:6379"

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 from test_ray import TRAIN
 
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
 

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from hf_diloco.launcher.instructions import is_loopback, join_instructions
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 

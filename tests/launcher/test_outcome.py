@@ -3,7 +3,7 @@
 import pytest
 
 from hf_diloco.launcher.outcome import RunResult, progress_lines
-from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
+from hf_diloco.storage.status_file import LearnerStatus, Status
 
 pytestmark = pytest.mark.fast
 

@@ -8,7 +8,7 @@ from pathspec import GitIgnoreSpec
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.ray.upload import runtime_environment
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 

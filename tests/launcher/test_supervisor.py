@@ -13,10 +13,10 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher import local, supervisor
 from hf_diloco.processes.activity import Usage
 from hf_diloco.processes.lifecycle import Failure
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import LearnerStatus, Status
-from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.storage.tape import Tape
 
 pytestmark = pytest.mark.fast
 

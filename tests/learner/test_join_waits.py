@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.progress import LinkState
 from hf_diloco.errors import SyncerUnreachableError
 from hf_diloco.learner import joining
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.state import LinkState
 
 pytestmark = pytest.mark.fast
 

@@ -12,10 +12,10 @@ import psutil
 import torch
 from children import DEADLINE_SECONDS, running_children
 
-from hf_diloco.core.messages import Message, SupplyFile
 from hf_diloco.links.base import LearnerLink, LinkEvent, Received, SyncerLinks
 from hf_diloco.links.port.token import make_certificate, write_token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
+from hf_diloco.protocol.messages import Message, SupplyFile
 
 TOKEN = "token-of-the-tests"
 

@@ -15,7 +15,6 @@ import torch
 from children import wait_until
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core.messages import Notice
 from hf_diloco.errors import ConfigError, MessageError
 from hf_diloco.links import inbox
 from hf_diloco.links.base import LinkUp, Received
@@ -30,6 +29,7 @@ from hf_diloco.links.torch_rpc import client, server
 from hf_diloco.links.torch_rpc.client import describe_disconnect
 from hf_diloco.links.torch_rpc.fork_server import _ForkServer
 from hf_diloco.links.torch_rpc.server import RpcServer
+from hf_diloco.protocol.messages import Notice
 
 pytestmark = pytest.mark.fast
 

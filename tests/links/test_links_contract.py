@@ -25,11 +25,11 @@ from links_world import (
     until,
 )
 
-from hf_diloco.core.messages import Goodbye, Hello, NeedFull, Notice, Start, Supplied
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkUp, Received, SyncerLinks
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
+from hf_diloco.protocol.messages import Goodbye, Hello, NeedFull, Notice, Start, Supplied
 
 SIZES = [0, 1, (8 << 20) - 1, 8 << 20, (8 << 20) + 1, 100 << 20]
 

@@ -30,7 +30,6 @@ from links_world import (
     until,
 )
 
-from hf_diloco.core.messages import Notice
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
@@ -40,6 +39,7 @@ from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.links.torch_rpc import dialer
+from hf_diloco.protocol.messages import Notice
 
 pytestmark = pytest.mark.distributed
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, peer_name, peer_role
+from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID, peer_name, peer_role
 
 pytestmark = pytest.mark.fast
 

@@ -23,7 +23,7 @@ from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.port.route import PROXY_VARIABLE
 from hf_diloco.links.torch_rpc import SERVER_ROLE
 from hf_diloco.monitoring.status import ask_status
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

@@ -11,8 +11,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.monitoring.metrics import Tracking, numbers, serve
-from hf_diloco.syncer.accounting import Ledger
-from hf_diloco.syncer.disk.saved_run import Evaluation
+from hf_diloco.storage.saved_run import Evaluation
+from hf_diloco.syncer.status.accounting import Ledger
 
 pytestmark = pytest.mark.fast
 

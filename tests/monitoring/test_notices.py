@@ -4,7 +4,7 @@ import pytest
 from tapes import merge_of, update
 
 from hf_diloco.monitoring.notices import Notices
-from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.storage.tape import Tape
 
 pytestmark = pytest.mark.fast
 

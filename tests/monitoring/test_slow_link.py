@@ -7,7 +7,7 @@ import pytest
 
 from hf_diloco.cli.doctor import _bandwidth
 from hf_diloco.monitoring import periodic
-from hf_diloco.syncer.disk.status_file import as_status
+from hf_diloco.storage.status_file import as_status
 
 pytestmark = pytest.mark.fast
 

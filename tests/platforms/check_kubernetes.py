@@ -20,7 +20,7 @@ from containers import ROOT, Cluster, Image, inside, network_namespace, run
 from hub_models import download_model
 
 from hf_diloco.links.port.token import make_certificate
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 

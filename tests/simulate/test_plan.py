@@ -8,14 +8,14 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.messages import Version
+from hf_diloco.protocol.messages import Version
 from hf_diloco.simulate.cluster import ELASTIC
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.simulate.plan import Machines, Needs, Site, goodput, recommended
 from hf_diloco.simulate.taped_run import TokenCounter
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
-from hf_diloco.syncer.disk.checkpoint import save_checkpoint
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.storage.checkpoint import save_checkpoint
+from hf_diloco.storage.global_model.state import GlobalState
 
 pytestmark = pytest.mark.fast
 

@@ -18,7 +18,7 @@ from hf_diloco.simulate.cluster import Cluster
 from hf_diloco.simulate.recording import Recording
 from hf_diloco.simulate.replay import Replay
 from hf_diloco.simulate.taped_run import run_on_tape
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
 

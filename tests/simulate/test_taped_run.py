@@ -10,7 +10,7 @@ from hf_diloco.report.timeline import Timeline
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.taped_run import run_on_tape
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
 

@@ -25,7 +25,7 @@ class Edit(NamedTuple):
 
 
 DELETES_UNKNOWN_FILES = Edit(
-    "syncer/mirror/final_model.py", "(owned & sizes.keys()) - model.keys()", "sizes.keys() - local.keys()"
+    "storage/mirror/final_model.py", "(owned & sizes.keys()) - model.keys()", "sizes.keys() - local.keys()"
 )
 
 # By bug, the expected problem and the edits that bring the bug back.
@@ -42,15 +42,15 @@ REVERTS = {
     "the mirror deletes its final model": (
         "mirror deletes: the final model",
         DELETES_UNKNOWN_FILES,
-        Edit("syncer/mirror/final_model.py", "if not lacking:", "if False:"),
+        Edit("storage/mirror/final_model.py", "if not lacking:", "if False:"),
     ),
     "a copy of the run takes over the mirror": (
         "mirror owner:",
-        Edit("syncer/mirror/ownership.py", "not stored.location.is_same_directory(location)", "False"),
+        Edit("storage/mirror/ownership.py", "not stored.location.is_same_directory(location)", "False"),
     ),
     "a fresh node erases a lost run": (
         "only copy:",
-        Edit("core/ancestry.py", "else Relation.FOREIGN", "else Relation.OWN"),
+        Edit("protocol/ancestry.py", "else Relation.FOREIGN", "else Relation.OWN"),
     ),
     "a run takes its model and its data position from different learners": (
         "coverage: the model has only",
@@ -63,7 +63,7 @@ REVERTS = {
     ),
     "expired objects are not uploaded again": (
         "no intact copy",
-        Edit("syncer/mirror/upload.py", " if sizes.get(key) == sources[key].stat().st_size", ""),
+        Edit("storage/mirror/upload.py", " if sizes.get(key) == sources[key].stat().st_size", ""),
     ),
     "a restored run hides its lost tokens": (
         "summary: the restored run hides",

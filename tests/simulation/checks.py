@@ -10,14 +10,14 @@ from pathlib import Path
 import torch
 from safetensors.torch import load
 
-from hf_diloco.core.codec import decode
+from hf_diloco.algorithm.codec import decode
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.monitoring.formatting import count
 from hf_diloco.report.timeline import Timeline
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.storage import events
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.tape import read_events
 from simulation.disk import ROOT
 from simulation.scenario import BATCH_SIZE, NUM_MARKS
 from simulation.scheduler import scheduler

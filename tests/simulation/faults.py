@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import partial
 
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError
-from hf_diloco.syncer.disk.saved_run import latest_run
-from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network

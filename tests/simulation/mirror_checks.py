@@ -7,8 +7,8 @@ import shutil
 import torch
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.mirror.restore import restore_if_empty
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.history.restore import restore_if_empty
 from simulation.checks import expect, read_model
 from simulation.disk import EPOCH_SECONDS, ROOT
 from simulation.scheduler import scheduler

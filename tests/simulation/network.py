@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from hf_diloco.core.messages import Message
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.links.inbox import LentReceived
+from hf_diloco.protocol.messages import Message
 from simulation.scheduler import Process, current_process, scheduler
 from simulation.threads import Queue
 

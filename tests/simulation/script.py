@@ -25,7 +25,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerState
 
 from hf_diloco import DiLoCoPlugin
-from hf_diloco.core.pace import Clock
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
@@ -33,6 +32,7 @@ from hf_diloco.integrations.shared.position import resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
+from hf_diloco.protocol.pace import Clock
 from simulation.scenario import BATCH_SIZE, NUM_MARKS, Scenario
 from simulation.scheduler import current_process, scheduler
 

@@ -50,7 +50,7 @@ def simulate(seed: int, directory: Path) -> Outcome:
     scheduler.reset(seed)
     scenario = draw_scenario(seed)
     seams.stretch_polling(scenario.step_seconds)
-    seams.replace("syncer.disk.tape_parts:PART_BYTES", scenario.tape_part_bytes)
+    seams.replace("storage.tape_parts:PART_BYTES", scenario.tape_part_bytes)
     world = World(scenario, random.Random(f"{seed} faults"))
     operator = scheduler.new_process("operator")
     Thread(partial(_operate, world), process=operator).start()

@@ -11,13 +11,13 @@ from typing import Any
 
 from torch import Tensor
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.shards import STOPPED_WAITING
 from hf_diloco.errors import SyncerUnreachableError
-from hf_diloco.syncer.disk.events import Event
-from hf_diloco.syncer.disk.rollback import all_checkpoints
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.shards import STOPPED_WAITING
+from hf_diloco.storage.events import Event
+from hf_diloco.storage.rollback import all_checkpoints
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import Status
 from simulation.disk import ROOT, disk
 from simulation.network import network
 from simulation.scenario import Scenario, log_uniform

@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import StepData
 from hf_diloco.links.base import LinkDown, Received
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import StepData
 from hf_diloco.syncer.pump import EventPump
 
 pytestmark = pytest.mark.fast

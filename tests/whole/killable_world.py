@@ -11,7 +11,7 @@ from children import DEADLINE_SECONDS
 from in_process_world import RestartWorld, parameters, train
 from test_restarts import check_tape
 
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 
 class KillableWorld(RestartWorld):

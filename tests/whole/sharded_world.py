@@ -10,10 +10,10 @@ from children import DEADLINE_SECONDS, wait_until
 from faulty_links import FaultyHub
 from killable_world import KillableWorld
 
-from hf_diloco.core.messages import ShardEndpoint
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
 from hf_diloco.links.sharded import ShardedLink
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.protocol.messages import ShardEndpoint
+from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.shards.service import ShardService
 
 

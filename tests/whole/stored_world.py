@@ -10,8 +10,8 @@ from in_process_world import DyingSyncer
 from sharded_world import ShardedWorld
 
 from hf_diloco import SyncerConfig
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.mirror.restore import restore_if_empty
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.history.restore import restore_if_empty
 
 
 class StoredWorld(ShardedWorld):

@@ -14,13 +14,13 @@ from stored_runs import FIXTURES, RELEASES, unpack
 
 import hf_diloco
 from hf_diloco._deprecated import MOVED_MODULES, MOVED_NAMES
+from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.chaos.faults import Fault, choose
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.merge import MergeAccumulator
 from hf_diloco.monitoring.metrics import METRICS, numbers
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_events, read_tape
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_events, read_tape
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:(hf_diloco|The fault).* is deprecated")]
 
@@ -77,7 +77,7 @@ def test_released_fault_names_are_still_accepted(interface):
 
 
 def test_old_import_paths_work_with_a_warning():
-    with pytest.warns(DeprecationWarning, match=r"Use hf_diloco\.syncer\.disk\.tape\.read_tape"):
+    with pytest.warns(DeprecationWarning, match=r"Use hf_diloco\.storage\.tape\.read_tape"):
         from hf_diloco.syncer.tape import read_tape as old_read_tape
     assert old_read_tape is read_tape
     for old, new in MOVED_NAMES.items():
@@ -119,8 +119,8 @@ def test_json_keys_and_states_are_backward_compatible(release, current_run, tmp_
     # The current run has no late learner and no distributed data, so those records are decoded and written again.
     lines = [{**events.to_line(event), "seconds": 0} for event in read_events(old / "tape.jsonl")]
     rewritten = [(line, line["kind"]) for line in lines if line["kind"] in ("late", "data", "data_join")]
-    coverage = msgspec.to_builtins(RunDirectory(old, create=False).load_status().coverage)
-    rewritten.append((coverage, "status.json.coverage"))
+    old_status = msgspec.to_builtins(RunDirectory(old, create=False).load_status())
+    rewritten += [(old_status[key], f"status.json.{key}") for key in ("coverage", "overlap")]
     rewritten += [(line["coverage"], f"{line['kind']}.coverage") for line in lines if "coverage" in line]
     assert json_keys(old) - json_keys(new) - {key for record in rewritten for key in key_paths(*record)} == set()
     for run in (old, new):

@@ -9,7 +9,7 @@ from stored_world import StoredWorld
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
-from hf_diloco.syncer.disk.checkpoint import checkpoints_by_step
+from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

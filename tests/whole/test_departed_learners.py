@@ -4,13 +4,13 @@ import pytest
 from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, leave_at
 
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
 
 
 def test_status_and_checkpoints_sum_up_departed_learners(tmp_path, monkeypatch):
-    monkeypatch.setattr("hf_diloco.core.members._MIN_DEPARTED", 1)
+    monkeypatch.setattr("hf_diloco.protocol.syncer.members._MIN_DEPARTED", 1)
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     staying = world.learner(0, steps=10_000)
     staying.join()

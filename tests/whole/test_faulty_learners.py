@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerEvictedError
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 ENDLESS = 100_000
 

@@ -16,14 +16,14 @@ from in_process import InProcessHub
 from in_process_world import World, leave_at, make_model, parameters, train, wait_for_merges
 from torch import nn
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import encode
+from hf_diloco.algorithm.codec import encode
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.pace import Clock
 from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError, UnsupportedError
 from hf_diloco.learner import joining
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.pace import Clock
+from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.pump import EventPump
 
 pytestmark = pytest.mark.fast

@@ -7,9 +7,9 @@ import torch
 from children import wait_until
 from in_process_world import World, make_model, train
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import as_exact_bf16, decode
-from hf_diloco.syncer.disk.saved_run import latest_run
+from hf_diloco.algorithm.codec import as_exact_bf16, decode
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
 

@@ -11,9 +11,9 @@ from stored_runs import contents
 from stored_world import StoredWorld
 
 from hf_diloco import SyncerConfig
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.mirror.background import Mirror
-from hf_diloco.syncer.mirror.restore import restore_if_empty
+from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.long

@@ -16,7 +16,7 @@ from killable_world import KillableWorld, check_run
 from ranked import RankedLearner
 from torch import nn
 
-from hf_diloco.core import messages as ms
+from hf_diloco.protocol import messages as ms
 
 pytestmark = pytest.mark.fast
 

@@ -13,12 +13,12 @@ from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, World, make_model, parameters, train, wait_for_merges
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.messages import Version
 from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.protocol.messages import Version
 from hf_diloco.report.timeline import Timeline
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, latest_run
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import archive_newer_checkpoints, latest_run
+from hf_diloco.storage.tape import read_tape
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

@@ -8,10 +8,10 @@ from children import DEADLINE_SECONDS
 from in_process_world import World, parameters, train
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.flow import Flow
-from hf_diloco.core.rounds import Rounds
 from hf_diloco.errors import ConfigError
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.protocol.syncer.flow import Flow
+from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

@@ -11,14 +11,14 @@ from in_process_world import make_model, parameters
 from sharded_world import ShardedWorld
 from simulate import test_replay
 
-from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.shards import fragments_of, owner_of
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.journal import Journal
-from hf_diloco.syncer.disk.saved_run import run_at_step
-from hf_diloco.syncer.disk.tape import read_events, read_tape
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.shards import fragments_of, owner_of
+from hf_diloco.storage import events
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import Journal
+from hf_diloco.storage.saved_run import run_at_step
+from hf_diloco.storage.tape import read_events, read_tape
 from hf_diloco.syncer.shards.owner import FragmentOwner
-from hf_diloco.syncer.state import GlobalState
 
 pytestmark = pytest.mark.long
 

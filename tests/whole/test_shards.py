@@ -14,11 +14,11 @@ from sharded_world import ShardedWorld
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
-from hf_diloco.syncer.checkpointing import Checkpointer
-from hf_diloco.syncer.disk import journal
-from hf_diloco.syncer.disk.checkpoint import checkpoint_paths, checkpoints_by_step
-from hf_diloco.syncer.disk.saved_run import latest_run, read_history, run_at_step
-from hf_diloco.syncer.disk.saver import Saver
+from hf_diloco.storage import journal
+from hf_diloco.storage.checkpoint import checkpoint_paths, checkpoints_by_step
+from hf_diloco.storage.saved_run import latest_run, read_history, run_at_step
+from hf_diloco.storage.saver import Saver
+from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.service import Syncer
 from hf_diloco.syncer.shards import capacity, owner, transfer
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from in_process_world import World, train
 
-from hf_diloco.syncer.disk.tape import read_tape
+from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
 

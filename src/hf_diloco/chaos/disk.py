@@ -7,7 +7,7 @@ from pathlib import Path
 
 import psutil
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 
 class DiskFaults:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hf_diloco.chaos.faults import Fault
-from hf_diloco.syncer.disk import events
+from hf_diloco.storage import events
 
 Interval = tuple[float, float]
 

@@ -17,7 +17,7 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
 from hf_diloco.processes.guard import is_launcher
-from hf_diloco.syncer.disk import events
+from hf_diloco.storage import events
 
 _NETWORK_DELAY_SECONDS = 0.2  # for a relay to apply a network fault, with a margin
 _HELPER_PREFIX = "hfd-"  # name prefix of the transport's helper processes

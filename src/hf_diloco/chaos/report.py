@@ -16,9 +16,9 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.downtime import downtime, summary
 from hf_diloco.chaos.faults import NETWORK_KINDS
 from hf_diloco.chaos.injector import InjectedFault
-from hf_diloco.syncer.accounting import Account
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.saved_run import History
+from hf_diloco.storage import events
+from hf_diloco.storage.saved_run import History
+from hf_diloco.syncer.status.accounting import Account
 
 _DETECTION_SECONDS = 5.0  # a disconnect later than this after a fault's end has another cause
 

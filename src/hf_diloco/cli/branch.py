@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 
 def branch(
@@ -29,7 +29,7 @@ def branch(
     if not parent.has_tape:
         raise ConfigError(f"{parent.path} is not a run directory: it has no event tape ({parent.tape.name}).")
 
-    from hf_diloco.syncer.branching import create_branch  # loads torch, which takes seconds
+    from hf_diloco.syncer.history.branching import create_branch  # loads torch, which takes seconds
 
     saved = create_branch(parent, new_run_dir, at)
     where = f"--run-dir {shlex.quote(str(new_run_dir))}"

@@ -31,8 +31,8 @@ from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers,
 from hf_diloco.launcher.local import LocalRun
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.display import Display
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_events
 
 DEFAULT_SCRIPT = Path(__file__).parents[1] / "chaos" / "train_small.py"
 _RESTARTS = 1000  # in a row
@@ -162,8 +162,8 @@ def chaos(
 
 def _train(run: ChaosRun, settings: dict[str, Any], seconds: float, console: Console) -> dict[str, Any]:
     from hf_diloco.chaos.report import build_report
-    from hf_diloco.syncer.accounting import Account
-    from hf_diloco.syncer.disk.saved_run import latest_run
+    from hf_diloco.storage.saved_run import latest_run
+    from hf_diloco.syncer.status.accounting import Account
 
     with Display(console) as display, on_stop_signal(run.request_stop):
         good = run.run(display, settings).ok

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 from torch import Tensor, nn
 
-from hf_diloco.core.codec import decode, encode
+from hf_diloco.algorithm.codec import decode, encode
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer

@@ -33,7 +33,7 @@ from hf_diloco.links.port.route import (
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import network_of_learner
-from hf_diloco.syncer.disk.status_file import Status, as_status
+from hf_diloco.storage.status_file import Status, as_status
 
 _TIMEOUT_SECONDS = 10.0
 _MEGABYTES = 16

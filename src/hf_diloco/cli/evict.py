@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.evictions import Evictions
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.learners.evictions import Evictions
 
 
 def evict(

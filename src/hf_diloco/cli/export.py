@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 _MODEL_SUFFIXES = (".json", ".jinja", ".md", ".model", ".safetensors", ".txt")
 _MODEL_DIRECTORY = re.compile(r"(\w+_)?\d+_[A-Z]\w+|additional_chat_templates")  # such as 1_Pooling
@@ -30,8 +30,8 @@ def export(
         raise ConfigError(f"{out} is a file. Specify a directory.")
     _check_replaceable(directory, out, force)
 
-    from hf_diloco.syncer.disk.saved_run import latest_run, run_at_step
-    from hf_diloco.syncer.export import export_checkpoint
+    from hf_diloco.storage.saved_run import latest_run, run_at_step
+    from hf_diloco.syncer.export.model_directory import export_checkpoint
 
     found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint)
     if found is None and not directory.has_run:

@@ -20,9 +20,9 @@ from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers,
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.processes.child import Child, meaning
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_events
-from hf_diloco.syncer.disk.tape_parts import is_intact, parts_directory
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_events
+from hf_diloco.storage.tape_parts import is_intact, parts_directory
 
 if TYPE_CHECKING:
     from hf_diloco.links.base import SyncerLinks
@@ -55,7 +55,7 @@ def replay(
     from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.simulate.recording import Recording
     from hf_diloco.simulate.replay import Replay
-    from hf_diloco.syncer.export import export_model
+    from hf_diloco.syncer.export.model_directory import export_model
 
     recording = Recording(read_events(source.tape))
     launchers = plan_launchers(max(recording.processes) + 1, accelerate_config or [], None, names_of_gpus())

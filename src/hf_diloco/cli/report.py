@@ -11,9 +11,9 @@ from typing import Annotated
 import typer
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.tape import read_events
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.tape import read_events
 
 
 def report(

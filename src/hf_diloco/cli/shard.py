@@ -12,7 +12,7 @@ import typer
 
 from hf_diloco.config import DiLoCoPlugin, read_secret_file, split_address
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 
 def shard(
@@ -67,7 +67,8 @@ def shard(
     from hf_diloco.syncer.shards.network import rpc_shard  # imports torch, which takes seconds
 
     logging.basicConfig(stream=sys.stdout, format="%(asctime)s %(levelname)s %(message)s")
-    logging.getLogger("hf_diloco.syncer").setLevel(logging.INFO)
+    for package in ("hf_diloco.syncer", "hf_diloco.storage"):
+        logging.getLogger(package).setLevel(logging.INFO)
     with RunDirectory(shard_dir) as directory:
         service = rpc_shard(index, directory, address, token, listen=listen_address, advertise=advertised)
         exit_code = 0

@@ -106,8 +106,8 @@ def _check_output(plot: Path | None, is_twofold: bool) -> None:
 def _write_tape(cluster: Cluster, settings: Row, run_dir: Path) -> None:
     from hf_diloco.report.timeline import Timeline
     from hf_diloco.simulate.taped_run import run_on_tape
-    from hf_diloco.syncer.disk.run_directory import RunDirectory
-    from hf_diloco.syncer.disk.tape import iterate_tape
+    from hf_diloco.storage.run_directory import RunDirectory
+    from hf_diloco.storage.tape import iterate_tape
 
     config = SyncerConfig(**{"total_steps": 1000, "expected_learners": cluster.num_learners, **settings})
     path = RunDirectory(run_dir).tape

@@ -10,8 +10,8 @@ import typer
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.monitoring.formatting import network_of_learner, rate, size
 from hf_diloco.monitoring.status import ask_status, is_address, show_status
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER, Status, as_status
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import NO_SYNCER, OVER, Status, as_status
 
 
 def status(

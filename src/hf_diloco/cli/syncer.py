@@ -32,9 +32,9 @@ from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners,
 from hf_diloco.links.port.starting import StartingPort
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import Status, as_status, without_live_values, write_status
-from hf_diloco.syncer.mirror.restore import restore_if_empty
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import Status, as_status, without_live_values, write_status
+from hf_diloco.syncer.history.restore import restore_if_empty
 
 _REFRESH_SECONDS = 0.5
 

@@ -1,1 +1,1 @@
-"""The DiLoCo algorithm and protocol logic, independent of I/O, clocks, threads and ``torch.distributed``."""
+"""Settings, the layout of fragments and other building blocks that have no I/O, clock or thread."""

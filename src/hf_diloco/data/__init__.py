@@ -13,5 +13,5 @@ learner:
 
 ``sources`` finds out which kind a dataloader has, ``leases`` holds the state machines of the syncer (``ledger``) and
 the learner (``cursor``), and ``readers`` loads the examples. ``partition`` gives each learner a fixed part of a
-dataset, which is then leased like any other. ``syncer/data.py`` and ``learner/data/`` connect all this to a run.
+dataset, which is then leased like any other. ``syncer/data/`` and ``learner/data/`` connect all this to a run.
 """

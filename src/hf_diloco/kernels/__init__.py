@@ -20,7 +20,7 @@ import os
 from pathlib import Path
 from typing import Literal
 
-from hf_diloco.core.arithmetic import Arithmetic
+from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.kernels.pool import Pool
 

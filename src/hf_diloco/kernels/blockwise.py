@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from hf_diloco.core.codec import BLOCK_VALUES
+from hf_diloco.algorithm.codec import BLOCK_VALUES
 from hf_diloco.kernels.compiler import F32, F64, I32, I64, Array, Builder, Kernel, Value, Variable
 from hf_diloco.kernels.formats import decode_block, encode_block
 

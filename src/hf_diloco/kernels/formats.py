@@ -6,7 +6,7 @@ import functools
 
 import torch
 
-from hf_diloco.core.codec import BF16_MAX, BLOCK_VALUES, INT8_MAX_STEP, encoded_size
+from hf_diloco.algorithm.codec import BF16_MAX, BLOCK_VALUES, INT8_MAX_STEP, encoded_size
 from hf_diloco.kernels.compiler import F32, I8, I16, I32, Array, Builder, Value
 
 _SIGN = -(1 << 31)

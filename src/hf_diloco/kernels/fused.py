@@ -18,14 +18,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed_arguments
-from hf_diloco.core import codec, orthogonalize
-from hf_diloco.core.arithmetic import Arithmetic, exact_denormals
-from hf_diloco.core.codec import BLOCK_VALUES, Encoded, Slabs
+from hf_diloco.algorithm import codec, orthogonalize
+from hf_diloco.algorithm.arithmetic import Arithmetic, exact_denormals
+from hf_diloco.algorithm.codec import BLOCK_VALUES, Encoded, Slabs
+from hf_diloco.algorithm.merge import MergeAccumulator, Operation, PerRow, count_rows, fits_fp32
+from hf_diloco.algorithm.orthogonalize import BLOCK_ROWS
+from hf_diloco.algorithm.outer import OuterOptimizer, length_ratio
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.merge import MergeAccumulator, Operation, PerRow, count_rows, fits_fp32
-from hf_diloco.core.orthogonalize import BLOCK_ROWS
-from hf_diloco.core.outer import OuterOptimizer, length_ratio
 from hf_diloco.errors import MessageError
 from hf_diloco.kernels import blockwise, matrices
 from hf_diloco.kernels.compiler import Kernel
@@ -221,7 +221,7 @@ class FusedArithmetic(Arithmetic):
         return difference, _digest(published, self._map(publish, size, operands))
 
     def orthogonalize_(self, step: Tensor, fragment: Fragment, wire_format: str) -> None:
-        """Orthogonalize in place, like :func:`~hf_diloco.core.orthogonalize.orthogonalize_`."""
+        """Orthogonalize in place, like :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`."""
         assert step.is_contiguous()
         assert step.dtype == torch.float32
         batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS)]

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.supervisor import Supervisor
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 _FILE = "epochs"
 

@@ -15,7 +15,7 @@ from hf_diloco.config import split_address
 from hf_diloco.launcher.commands import shard_arguments
 from hf_diloco.launcher.epochs import epochs_option
 from hf_diloco.links.port.route import join_address
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 TOKEN_COPY = "hf-diloco-token"
 

@@ -29,7 +29,7 @@ from hf_diloco.processes.child import Child
 from hf_diloco.processes.learner_processes import TERMINATED
 from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import NOT_ATTACHABLE
-from hf_diloco.syncer.disk.status_file import Status, as_status
+from hf_diloco.storage.status_file import Status, as_status
 
 _REQUEST_SECONDS = 5.0
 _STATUS_EVERY_SECONDS = 2.0

@@ -26,7 +26,7 @@ from hf_diloco.launcher.instructions import dial_address, join_command
 from hf_diloco.launcher.learner import as_variables, sharing_variable, start_learner
 from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.processes.child import Child
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 _LOOPBACK = "127.0.0.1:0"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps, tokens_line
 from hf_diloco.monitoring.waste import waste_warnings
-from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.storage.status_file import Status
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.storage.status_file import Status
 
 logger = logging.getLogger("hf_diloco.launcher")
 

@@ -24,9 +24,9 @@ from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.status_file import Status
-from hf_diloco.syncer.mirror.restore import holds_run, restore_if_empty
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.history.restore import holds_run, restore_if_empty
 
 StrPath = str | os.PathLike[str]
 

@@ -28,7 +28,7 @@ from hf_diloco.monitoring.notices import Notices
 from hf_diloco.processes.activity import start_timer
 from hf_diloco.processes.child import Child, StopChannel, meaning
 from hf_diloco.processes.guard import stop_signals
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
 _REPORT_START_EVERY_SECONDS = 60.0

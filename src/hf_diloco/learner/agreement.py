@@ -21,10 +21,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.progress import Operation, OperationKind
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
+from hf_diloco.protocol.learner.state import Operation, OperationKind
 
 _MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
 _WINDOW = 128  # capacity of a header

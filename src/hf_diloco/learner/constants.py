@@ -9,10 +9,10 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor
 
-from hf_diloco.core import messages as ms
 from hf_diloco.errors import MessageError
 from hf_diloco.learner.agreement import Ranks
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.protocol import messages as ms
 
 
 class ConstantsClient:

@@ -1,7 +1,8 @@
 """Background communication between a learner and the syncer.
 
 One daemon thread queues incoming network events. A second one handles them in order, and also encodes and hashes
-fragments. The :class:`~hf_diloco.core.progress.LearnerState` is guarded by a lock that is released during this work.
+fragments. The :class:`~hf_diloco.protocol.learner.state.LearnerState` is guarded by a lock that is released during
+this work.
 """
 
 from __future__ import annotations
@@ -18,15 +19,10 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.core import messages as ms
-from hf_diloco.core.arithmetic import exact_denormals, write_correction
-from hf_diloco.core.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
+from hf_diloco.algorithm.arithmetic import exact_denormals, write_correction
+from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
-from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.core.memory import BufferRecycler
-from hf_diloco.core.message_json import from_wire, to_wire
-from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Action, LearnerState, Operation
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
 from hf_diloco.kernels import arithmetic_for, check_environment
@@ -34,6 +30,11 @@ from hf_diloco.learner.constants import ConstantsClient
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
+from hf_diloco.protocol.learner.state import Action, LearnerState, Operation
+from hf_diloco.protocol.message_json import from_wire, to_wire
+from hf_diloco.protocol.pace import Clock
 
 logger = logging.getLogger(__name__)
 

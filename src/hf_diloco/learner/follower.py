@@ -9,16 +9,16 @@ from typing import Any
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed_arguments
-from hf_diloco.core import messages as ms
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.message_json import from_wire
-from hf_diloco.core.progress import Operation
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.agreement import Control, Plan
 from hf_diloco.learner.constants import adopt_constants
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.model.snapshots import Snapshot
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.state import Operation
+from hf_diloco.protocol.message_json import from_wire
 
 
 class Follower(Rank):

@@ -13,9 +13,8 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.algorithm.codec import as_exact_bf16
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core import messages as ms
-from hf_diloco.core.codec import as_exact_bf16
 from hf_diloco.core.memory import MAX_QUEUED_BYTES
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
 from hf_diloco.learner.agreement import Ranks
@@ -26,6 +25,7 @@ from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.protocol import messages as ms
 
 logger = logging.getLogger(__name__)
 

@@ -20,12 +20,8 @@ from torch.optim import Optimizer
 import hf_diloco
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import DataSpec
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.core.message_json import to_wire
-from hf_diloco.core.progress import Operation
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
@@ -39,6 +35,10 @@ from hf_diloco.learner.rank import Rank, never
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.learner.state import Operation
+from hf_diloco.protocol.message_json import to_wire
 
 logger = logging.getLogger(__name__)
 

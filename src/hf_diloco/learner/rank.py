@@ -13,12 +13,7 @@ from torch.optim import Optimizer
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core import messages as ms
-from hf_diloco.core.ancestry import Ancestry
-from hf_diloco.core.data_records import DataPlan
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Operation, OperationKind
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.agreement import Control, Plan, Ranks
@@ -29,6 +24,11 @@ from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.model.stash import Stash
 from hf_diloco.model.stored import checksum
 from hf_diloco.model.zero import check_masters
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.data_records import DataPlan
+from hf_diloco.protocol.learner.state import Operation, OperationKind
+from hf_diloco.protocol.pace import Clock
 
 logger = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """The interface through which learners and the syncer exchange messages.
 
-A link connects one learner to the syncer. Both ends send :mod:`~hf_diloco.core.messages` with an optional payload (one
-uint8 CPU tensor), and ``send`` never blocks on the network. A link may disconnect at any time and then reconnects
+A link connects one learner to the syncer. Both ends send :mod:`~hf_diloco.protocol.messages` with an optional payload
+(one uint8 CPU tensor), and ``send`` never blocks on the network. A link may disconnect at any time and then reconnects
 automatically. Messages that were in transit are lost, so callers must be able to recover from that.
 
 Messages with a payload (even an empty one) arrive in order, but messages without a payload may overtake them. A message
@@ -16,7 +16,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from hf_diloco.core.messages import Message
+from hf_diloco.protocol.messages import Message
 
 
 @dataclass(frozen=True)

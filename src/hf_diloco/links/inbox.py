@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from hf_diloco.core.message_json import from_wire
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import LinkEvent, LinkUp, Received
 from hf_diloco.links.transports import Arrival
+from hf_diloco.protocol.message_json import from_wire
 
 _MAX_MESSAGES = 10_000  # per connection
 _MAX_BYTES = 64 << 20  # of JSON per connection; the transports limit payloads

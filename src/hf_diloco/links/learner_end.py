@@ -13,9 +13,6 @@ from collections.abc import Callable
 from torch import Tensor
 
 from hf_diloco.config import choose_transport
-from hf_diloco.core.message_json import to_wire
-from hf_diloco.core.messages import Message
-from hf_diloco.core.shards import peer_name, peer_role
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
 from hf_diloco.links.direct.dialer import DirectDialer
@@ -27,6 +24,9 @@ from hf_diloco.links.port.route import join_address, proxy_for
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.dialer import RpcDialer
 from hf_diloco.links.transports import Arrival, Destination, Dialer, Ending, Send, fall_back, require_rpc
+from hf_diloco.protocol.message_json import to_wire
+from hf_diloco.protocol.messages import Message
+from hf_diloco.protocol.shards import peer_name, peer_role
 
 logger = logging.getLogger(__name__)
 

@@ -11,11 +11,11 @@ from typing import TypeVar
 import torch
 
 from hf_diloco.config import split_address
-from hf_diloco.core.messages import Notice
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
+from hf_diloco.protocol.messages import Notice
 
 _TIMEOUT_SECONDS = 120.0  # includes importing torch from a slow disk
 

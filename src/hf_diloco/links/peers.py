@@ -10,11 +10,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from hf_diloco.core.shards import peer_name, peer_role
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import LinkDown, LinkUp
 from hf_diloco.links.inbox import Inbox, decode
 from hf_diloco.links.transports import Arrival, Ending
+from hf_diloco.protocol.shards import peer_name, peer_role
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.shards import COORDINATOR, Router
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.shards import COORDINATOR, Router
 
 logger = logging.getLogger(__name__)
 

@@ -8,8 +8,6 @@ from pathlib import Path
 from torch import Tensor
 
 from hf_diloco.config import choose_transport
-from hf_diloco.core.message_json import to_wire
-from hf_diloco.core.messages import Message
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.base import LinkEvent
 from hf_diloco.links.direct.service import DirectService
@@ -21,6 +19,8 @@ from hf_diloco.links.port.route import join_address
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.service import RpcService
 from hf_diloco.links.transports import fall_back, require_rpc
+from hf_diloco.protocol.message_json import to_wire
+from hf_diloco.protocol.messages import Message
 
 _CLOSED = "the syncer closed the connection"
 

@@ -19,7 +19,6 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from hf_diloco.core.device_copies import has_streams, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.core.messages import DIGEST_PREFIX
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
 from hf_diloco.model.adapters import adapter_file_names, head_names
 from hf_diloco.model.copies import CopiedTensor, Copies
@@ -30,6 +29,7 @@ from hf_diloco.model.regions import Region
 from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
+from hf_diloco.protocol.messages import DIGEST_PREFIX
 
 _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compile, activation checkpointing
 

@@ -33,7 +33,7 @@ from hf_diloco.monitoring.formatting import (
     word,
 )
 from hf_diloco.monitoring.periodic import PeriodicStatus
-from hf_diloco.syncer.disk.status_file import NO_SYNCER, OVER, LearnerStatus, Status, StatusLike, as_status
+from hf_diloco.storage.status_file import NO_SYNCER, OVER, LearnerStatus, Status, StatusLike, as_status
 
 _COLORS = {
     "training": "green", "finished": "cyan", "disconnected": "red", "evicted": "red", "left": "dim", "idle": "yellow",

@@ -14,7 +14,7 @@ from typing import Any
 from rich.filesize import decimal
 
 from hf_diloco.monitoring.waste import waste_warnings
-from hf_diloco.syncer.disk.status_file import OVER, LearnerStatus, Status, StatusLike, as_status
+from hf_diloco.storage.status_file import OVER, LearnerStatus, Status, StatusLike, as_status
 
 _MAX_NAMES = 4
 _MAX_COLUMNS = 120

@@ -12,7 +12,7 @@ from typing import get_args, get_type_hints
 from msgspec import Meta
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.syncer.disk.status_file import LearnerStatus, Status, StatusLike, as_status
+from hf_diloco.storage.status_file import LearnerStatus, Status, StatusLike, as_status
 
 _TRACK_EVERY_SECONDS = 10.0
 

@@ -6,8 +6,8 @@ import contextlib
 from pathlib import Path
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.tape import follow_events, whole_bytes
+from hf_diloco.storage import events
+from hf_diloco.storage.tape import follow_events, whole_bytes
 
 
 @renamed(new="poll")

@@ -6,7 +6,7 @@ import math
 import time
 
 from hf_diloco.monitoring.formatting import brief_lines, complete_lines, wrap_lines
-from hf_diloco.syncer.disk.status_file import OVER, Status
+from hf_diloco.storage.status_file import OVER, Status
 
 _MIN_INTERVAL_SECONDS = 5.0
 _MAX_INTERVAL_SECONDS = 900.0

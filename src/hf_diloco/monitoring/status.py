@@ -15,9 +15,9 @@ from typing import Any
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.monitoring.periodic import PeriodicStatus
-from hf_diloco.syncer.disk import status_file
-from hf_diloco.syncer.disk.run_format import check_format
-from hf_diloco.syncer.disk.status_file import Status, as_status
+from hf_diloco.storage import status_file
+from hf_diloco.storage.run_format import check_format
+from hf_diloco.storage.status_file import Status, as_status
 
 _ANSWER_SECONDS = 5.0
 _RESUME_FILE = "resume-command"
@@ -139,7 +139,7 @@ def _read(run_dir: Path) -> dict[str, Any]:
     try:
         return status_file.load_status(run_dir / status_file.NAME)
     except FileNotFoundError:
-        from hf_diloco.syncer.disk.run_directory import RunDirectory
+        from hf_diloco.storage.run_directory import RunDirectory
 
         directory = RunDirectory(run_dir, create=False)
         if directory.has_tape:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hf_diloco.syncer.disk.status_file import Status
+from hf_diloco.storage.status_file import Status
 
 _LOW_SHARE = 0.8
 _MIN_INTERVALS = 4  # before that, a single failure loses a large share

@@ -13,10 +13,10 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.core.ancestry import Fork
 from hf_diloco.data.leases.coverage import Coverage
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.status_file import Status, Tokens
+from hf_diloco.protocol.ancestry import Fork
+from hf_diloco.storage import events
+from hf_diloco.storage.status_file import Status, Tokens
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 

@@ -12,12 +12,12 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from hf_diloco import kernels
-from hf_diloco.core.codec import Encoded
+from hf_diloco.algorithm.codec import Encoded
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import BufferRecycler, new_buffer
-from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.protocol.messages import Version
+from hf_diloco.storage.global_model.state import GlobalState
 
 _SHAPES = {"up": (3072, 1024), "down": (1024, 3072), "attention": (2048, 1024)}  # 34 MB, more than most caches hold
 _NUM_UPDATES = 3

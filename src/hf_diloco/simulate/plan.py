@@ -11,22 +11,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from hf_diloco.core.codec import encoded_size
-from hf_diloco.core.flow import Flow
-from hf_diloco.core.members import Member, Members
+from hf_diloco.algorithm.codec import encoded_size
+from hf_diloco.algorithm.orthogonalize import is_orthogonalized
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
-from hf_diloco.core.open_rounds import DueFragments
-from hf_diloco.core.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
-from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
+from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.syncer.flow import Flow
+from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.open_rounds import DueFragments
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu
-from hf_diloco.syncer.admission import layout_of
-from hf_diloco.syncer.disk.saver import max_journal_bytes
-from hf_diloco.syncer.disk.tape_parts import PART_BYTES
+from hf_diloco.storage.run_spec import layout_of
+from hf_diloco.storage.saver import max_journal_bytes
+from hf_diloco.storage.tape_parts import PART_BYTES
 from hf_diloco.syncer.shards.capacity import (
     checkpoint_bytes_per_parameter,
     num_kept_checkpoints,

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, Struct
 
 from hf_diloco._deprecated import moved_attributes, renamed
-from hf_diloco.core.arithmetic import Arithmetic
-from hf_diloco.core.data_records import Allotment, DataPlan
+from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.messages import RoundId, Shares, Version
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol.data_records import Allotment, DataPlan
+from hf_diloco.protocol.messages import RoundId, Shares, Version
 from hf_diloco.simulate.spool import Spool, SpooledQueue
-from hf_diloco.syncer.disk import events
+from hf_diloco.storage import events
 
 # The settings that affect a merge and that a resume may change.
 _CHANGEABLE = ("sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost")

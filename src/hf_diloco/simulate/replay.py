@@ -17,20 +17,20 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.core import messages as ms
+from hf_diloco.algorithm.merge import token_weight, update_weight
 from hf_diloco.core.fragments import first_difference
-from hf_diloco.core.merge import token_weight, update_weight
-from hf_diloco.core.messages import Version
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.links.base import LinkDown, Received, SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.messages import Version
 from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Recording, Restart
-from hf_diloco.syncer.admission import RunSpec, layout_of
-from hf_diloco.syncer.initialization import InitialModel
-from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
+from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
+from hf_diloco.storage.run_spec import RunSpec, layout_of
+from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.shards.transfer import IN_ORDER
-from hf_diloco.syncer.state import GlobalState, SavedFragment
 
 _POLL_SECONDS = 0.5
 _CLOSE_DRAIN_SECONDS = 5.0

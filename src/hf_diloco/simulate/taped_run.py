@@ -19,8 +19,8 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.storage import events
+from hf_diloco.storage.tape import Tape
 
 _TOKENS = 1_000_000  # per step, with all slices working
 

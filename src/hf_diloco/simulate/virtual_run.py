@@ -18,25 +18,25 @@ from torch import Tensor
 
 import hf_diloco
 from hf_diloco._deprecated import renamed
-from hf_diloco.core import messages as ms
-from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.codec import digest, encode, encoded_size
-from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.fault_detection import FaultDetector, Verdict
+from hf_diloco.algorithm.codec import digest, encode, encoded_size
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.core.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
-from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound
-from hf_diloco.core.pace import Clock
-from hf_diloco.core.progress import Action, LearnerState, Operation, OperationKind
-from hf_diloco.core.rounds import Rounds
 from hf_diloco.core.settings import SyncerConfig, require
 from hf_diloco.errors import MessageError
 from hf_diloco.learner.exchange import decoded
-from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
-from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.updates import participant, refusal_event, round_event
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
+from hf_diloco.protocol.learner.state import Action, LearnerState, Operation, OperationKind
+from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.syncer.ending import SaveFinal
+from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
+from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound
+from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.storage import events
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
+from hf_diloco.syncer.merge.updates import participant, refusal_event, round_event
 
 
 class Model(Protocol):

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID
 from hf_diloco.syncer.shards.remote import RemoteShards
 
 _WAIT_POLL_SECONDS = 0.02

@@ -16,42 +16,42 @@ import msgspec
 from torch import Tensor
 
 from hf_diloco._deprecated import moved_attributes, renamed
-from hf_diloco.core import messages as ms
-from hf_diloco.core import shard_messages as sm
-from hf_diloco.core.ancestry import Ancestry
-from hf_diloco.core.ending import SaveFinal
-from hf_diloco.core.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.core.rounds import Action, Recovered, RetireLearner, Rounds
-from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
-from hf_diloco.syncer.accounting import Ledger
-from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.checkpointing import Checkpointer
-from hf_diloco.syncer.constants import ConstantsService
-from hf_diloco.syncer.data import Distribution
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.fragment_files import write_initial
-from hf_diloco.syncer.disk.journal import Journal
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, History, SavedRun, read_history
-from hf_diloco.syncer.disk.saver import Saver
-from hf_diloco.syncer.disk.status_file import Status
-from hf_diloco.syncer.disk.tape import Tape, read_events
-from hf_diloco.syncer.evaluation import EvaluationSchedule
-from hf_diloco.syncer.evictions import Evictions, eviction_notice
-from hf_diloco.syncer.hangs import Hangs
-from hf_diloco.syncer.health import RunHealth
-from hf_diloco.syncer.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
-from hf_diloco.syncer.initialization import InitialModel
-from hf_diloco.syncer.mirror.background import Mirror
-from hf_diloco.syncer.overlap import OverlapCheck
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.syncer.ending import SaveFinal
+from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
+from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
+from hf_diloco.storage import events
+from hf_diloco.storage.fragment_files import write_initial
+from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import Journal
+from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import Facts, History, SavedRun, read_history
+from hf_diloco.storage.saver import Saver
+from hf_diloco.storage.status_file import Status
+from hf_diloco.storage.tape import Tape, read_events
+from hf_diloco.syncer.data.distribution import Distribution
+from hf_diloco.syncer.data.overlap import OverlapCheck
+from hf_diloco.syncer.history.checkpointing import Checkpointer
+from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+from hf_diloco.syncer.history.recovery import Confirm, recover
+from hf_diloco.syncer.learners.constants import ConstantsService
+from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
+from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
+from hf_diloco.syncer.learners.hangs import Hangs
+from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
-from hf_diloco.syncer.recovery import Confirm, recover
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.remote import Reachable, ShardLost
-from hf_diloco.syncer.state import GlobalState
-from hf_diloco.syncer.updates import Updates
+from hf_diloco.syncer.status.accounting import Ledger
+from hf_diloco.syncer.status.health import RunHealth
 
 logger = logging.getLogger(__name__)
 

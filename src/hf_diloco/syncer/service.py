@@ -14,32 +14,32 @@ import msgspec
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.core import messages as ms
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_to_dict
-from hf_diloco.core.shards import COORDINATOR
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
-from hf_diloco.syncer.accounting import Ledger
-from hf_diloco.syncer.admission import RunSpec, layout_of, num_fragments_error
-from hf_diloco.syncer.bottleneck import ProcessLoad
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.resumption import Resumption
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import (
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.shards import COORDINATOR
+from hf_diloco.storage import events
+from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec, layout_of, num_fragments_error
+from hf_diloco.storage.saved_run import (
     History,
     SavedRun,
 )
-from hf_diloco.syncer.disk.status_file import Status, write_status
-from hf_diloco.syncer.disk.tape import Tape
-from hf_diloco.syncer.export import export_model, run_facts
-from hf_diloco.syncer.extension import longer_spec
-from hf_diloco.syncer.hangs import only_stalled_remain
-from hf_diloco.syncer.mirror.background import Mirror
+from hf_diloco.storage.status_file import Status, write_status
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.export.model_directory import export_model, run_facts
+from hf_diloco.syncer.history.extension import longer_spec
+from hf_diloco.syncer.history.resumption import Resumption
+from hf_diloco.syncer.learners.hangs import only_stalled_remain
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
+from hf_diloco.syncer.status.accounting import Ledger
+from hf_diloco.syncer.status.bottleneck import ProcessLoad
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,7 @@
-"""A tiny Llama on made-up tokens, 256 steps of a stream of 16 shards. PAUSE (seconds a step) leaves time to interrupt it."""
+"""A tiny Llama on made-up tokens, 256 steps of a stream of 16 shards.
+
+PAUSE (seconds a step) leaves time to interrupt it.
+"""
 
 import os
 import time

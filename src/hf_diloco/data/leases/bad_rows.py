@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from hf_diloco.core.data_records import RowCount
 from hf_diloco.core.spans import SpanSet
+from hf_diloco.protocol.data_records import RowCount
 
 _MAX_LISTED_FILES = 1000  # the rows of further files are only counted
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from hf_diloco.core.data_records import FILE_SIZE, DataFault
-from hf_diloco.core.messages import DataReport, DataRequest
 from hf_diloco.core.spans import SpanQueue, Spans, SpanSet
 from hf_diloco.data.leases.quarantine import Skipped, Suspect
 from hf_diloco.data.leases.skipping import find_retried, is_skipped
 from hf_diloco.data.leases.state import DataState, Reader
+from hf_diloco.protocol.data_records import FILE_SIZE, DataFault
+from hf_diloco.protocol.messages import DataReport, DataRequest
 
 _WATCHED_STEPS = 8  # how much of each open file is watched after its reader is lost
 _MAX_TRIALS_PER_STEP = 4  # every trial is a chance for an unrelated failure to be blamed on the data

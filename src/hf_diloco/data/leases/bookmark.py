@@ -11,10 +11,10 @@ from typing import Annotated
 
 import msgspec
 
-from hf_diloco.core.data_records import COMPONENT_SIZE, DataSpec
 from hf_diloco.core.spans import SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, Component, digest_of
 from hf_diloco.data.leases.state import DatasetState
+from hf_diloco.protocol.data_records import COMPONENT_SIZE, DataSpec
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 

@@ -15,7 +15,8 @@ from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import (
+from hf_diloco.core.spans import Span, Spans, SpanSet
+from hf_diloco.protocol.data_records import (
     COMPONENT_SIZE,
     FILE_SIZE,
     KEY_LENGTH,
@@ -26,7 +27,6 @@ from hf_diloco.core.data_records import (
     rest_of_file,
     split_keys,
 )
-from hf_diloco.core.spans import Span, Spans, SpanSet
 
 _NUM_STRATA = 16
 

@@ -6,7 +6,10 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
-from hf_diloco.core.data_records import (
+from hf_diloco.core.spans import Spans, SpanSet, size_of
+from hf_diloco.data.leases.file_stock import FileStock
+from hf_diloco.data.leases.stock import Outlook, RangeStock, Stock
+from hf_diloco.protocol.data_records import (
     Allotment,
     DataFault,
     DataPlan,
@@ -18,11 +21,8 @@ from hf_diloco.core.data_records import (
     StepData,
     rest_of_file,
 )
-from hf_diloco.core.messages import DataLease, DataReport, DataRequest
-from hf_diloco.core.progress import LearnerState
-from hf_diloco.core.spans import Spans, SpanSet, size_of
-from hf_diloco.data.leases.file_stock import FileStock
-from hf_diloco.data.leases.stock import Outlook, RangeStock, Stock
+from hf_diloco.protocol.learner.state import LearnerState
+from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
 
 _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
 _LEAD_ROUND_TRIPS = 6

@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 
-from hf_diloco.core.data_records import FILE_SIZE, FileWant, Lease, base_of
 from hf_diloco.core.spans import SpanQueue, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, split_by_file
+from hf_diloco.protocol.data_records import FILE_SIZE, FileWant, Lease, base_of
 
 _MAX_FILES_PER_WANT = 256  # ends the search in a source whose files are all empty
 

@@ -8,7 +8,14 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 
-from hf_diloco.core.data_records import (
+from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.data.leases.bookmark import write_files, write_position
+from hf_diloco.data.leases.catalog import span_of, split_by_file
+from hf_diloco.data.leases.coverage import Coverage, SourceCoverage
+from hf_diloco.data.leases.file_leases import FileSupply, Followed
+from hf_diloco.data.leases.positions import Demand, Offer, PositionMap
+from hf_diloco.data.leases.state import DatasetState, Reader
+from hf_diloco.protocol.data_records import (
     COMPONENT_SIZE,
     FILE_SIZE,
     DataPlan,
@@ -19,13 +26,6 @@ from hf_diloco.core.data_records import (
     base_of,
     rest_of_file,
 )
-from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
-from hf_diloco.data.leases.bookmark import write_files, write_position
-from hf_diloco.data.leases.catalog import span_of, split_by_file
-from hf_diloco.data.leases.coverage import Coverage, SourceCoverage
-from hf_diloco.data.leases.file_leases import FileSupply, Followed
-from hf_diloco.data.leases.positions import Demand, Offer, PositionMap
-from hf_diloco.data.leases.state import DatasetState, Reader
 
 _MAX_OPEN_FILES = 8  # per reader
 _NUM_SPARE_FILES = 32  # per learner and source, for an outage of the syncer

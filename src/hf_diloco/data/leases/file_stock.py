@@ -8,7 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import cycle
 
-from hf_diloco.core.data_records import (
+from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
+from hf_diloco.data.leases.stock import Outlook, Stock, Wanted
+from hf_diloco.protocol.data_records import (
     COMPONENT_SIZE,
     FILE_SIZE,
     DataPlan,
@@ -21,9 +23,7 @@ from hf_diloco.core.data_records import (
     rest_of_file,
     split_keys,
 )
-from hf_diloco.core.messages import DataLease
-from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
-from hf_diloco.data.leases.stock import Outlook, Stock, Wanted
+from hf_diloco.protocol.messages import DataLease
 
 _MIN_LEAD_STEPS = 8  # more than for ranges, because a window can turn out to lie beyond the end of its file
 _REQUESTS_PER_LEAD = 4

@@ -13,9 +13,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import chain
 
-from hf_diloco.core.data_records import DataPlan, DataSpec, StepData
-from hf_diloco.core.members import IDLE_SECONDS, IDLE_STEPS, Member
-from hf_diloco.core.messages import DataLease, DataReport, DataRequest
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 from hf_diloco.data.leases import skipping
@@ -26,6 +23,9 @@ from hf_diloco.data.leases.file_positions import FilePositions
 from hf_diloco.data.leases.positions import Demand, IndexedPositions, PositionMap, SequentialPositions
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
+from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
+from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
 

@@ -6,9 +6,9 @@ import re
 from collections import defaultdict
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import MAX_COMPONENTS, FileList, split_keys
 from hf_diloco.core.spans import positions_of
 from hf_diloco.data.leases.catalog import Catalog, digest_of
+from hf_diloco.protocol.data_records import MAX_COMPONENTS, FileList, split_keys
 
 _NUM_SOURCES = re.compile(r"(?<=^shards)-\d+")  # part of the stored name of a family
 

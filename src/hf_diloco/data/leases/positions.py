@@ -7,11 +7,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import UNLIMITED, DataPlan, DataSpec, Lease, Spare
-from hf_diloco.core.messages import DataRequest
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.state import DatasetState, Reader
+from hf_diloco.protocol.data_records import UNLIMITED, DataPlan, DataSpec, Lease, Spare
+from hf_diloco.protocol.messages import DataRequest
 
 _MAX_REWIND = 50_000  # examples that a learner re-reads from the start of a stream to fill a gap in mid-epoch
 
@@ -27,7 +27,7 @@ class Demand(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """The answer to a :class:`Demand`. The fields are those of :class:`~hf_diloco.core.messages.DataLease`."""
+    """The answer to a :class:`Demand`. The fields are those of :class:`~hf_diloco.protocol.messages.DataLease`."""
 
     leases: tuple[Lease, ...]
     spare: tuple[Spare, ...]

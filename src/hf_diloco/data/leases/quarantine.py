@@ -16,9 +16,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import FILE_SIZE, DataFault
 from hf_diloco.core.spans import Spans, SpanSet, size_of
 from hf_diloco.data.leases.bad_rows import BadRows
+from hf_diloco.protocol.data_records import FILE_SIZE, DataFault
 
 _MIN_FAILURES = 3
 _MIN_SHARD_FAILURES = 2  # a kill cannot be mistaken for an error in reading a file

@@ -5,10 +5,10 @@ A file is identified by its source and key, never by its name: after ``reshard()
 
 from __future__ import annotations
 
-from hf_diloco.core.data_records import FILE_SIZE, DataFault, Lease
 from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState
+from hf_diloco.protocol.data_records import FILE_SIZE, DataFault, Lease
 
 
 def is_skipped(data: DatasetState, fault: DataFault) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from hf_diloco.core.data_records import DataSpec, StepData
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, Component
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.quarantine import Quarantine
+from hf_diloco.protocol.data_records import DataSpec, StepData
 
 _MAX_CHECKS = 256
 

@@ -6,9 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from hf_diloco.core.data_records import DataSpec, FileWant, Spare
-from hf_diloco.core.messages import DataLease
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
+from hf_diloco.protocol.data_records import DataSpec, FileWant, Spare
+from hf_diloco.protocol.messages import DataLease
 
 _PROGRESS_UPDATES = 200  # how many times a learner refreshes its schedule's progress during an epoch-based run
 
@@ -23,7 +23,7 @@ class Outlook(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """What to request. The fields are those of :class:`~hf_diloco.core.messages.DataRequest`."""
+    """What to request. The fields are those of :class:`~hf_diloco.protocol.messages.DataRequest`."""
 
     num_wanted: int = 0
     is_waiting: bool = False

@@ -11,13 +11,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataPlan, DataSpec
 from hf_diloco.core.spans import SpanQueue, Spans
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.orders import epoch_order
 from hf_diloco.data.sources.fingerprint import digest_of, seeded, table_fingerprint
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED
 from hf_diloco.data.sources.source import Source, with_batches
+from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
 
 class TableReader:

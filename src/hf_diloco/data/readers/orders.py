@@ -8,7 +8,7 @@ from functools import partial
 import torch
 import xxhash
 
-from hf_diloco.core.data_records import DataSpec
+from hf_diloco.protocol.data_records import DataSpec
 
 _MAX_STORED_PERMUTATION = 1 << 22  # examples; larger permutations are computed index by index
 _FEISTEL_ROUNDS = 4

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataPlan
 from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataPlan
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,6 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataSpec
 from hf_diloco.data.sources.batch_stream import as_stream
 from hf_diloco.data.sources.dataset_state import DatasetState
 from hf_diloco.data.sources.fingerprint import probe_table, seeded
@@ -21,6 +20,7 @@ from hf_diloco.data.sources.sampler_order import NUM_COMPARED, SamplerOrder, fir
 from hf_diloco.data.sources.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
 from hf_diloco.data.sources.source import Source, with_batches
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataSpec
 
 
 def sampler_source(

@@ -27,7 +27,6 @@ from torch.utils.data import (
     SubsetRandomSampler,
 )
 
-from hf_diloco.core.data_records import DataSpec, Order
 from hf_diloco.data.partition.iterables import use_content_by_default
 from hf_diloco.data.sources.custom_loaders import (
     batch_stream_source,
@@ -41,6 +40,7 @@ from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.data.sources.source import Source
 from hf_diloco.data.sources.streams import described, without_rank_split
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataSpec, Order
 
 __all__ = ["NotDistributableError", "source_of"]
 

@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataSpec
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.sources.passes import Passes
 from hf_diloco.data.sources.sampler_order import SamplerOrder
+from hf_diloco.protocol.data_records import DataSpec
 
 _T = TypeVar("_T")
 _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")

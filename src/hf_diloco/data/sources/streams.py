@@ -11,7 +11,6 @@ from typing import Any
 import datasets
 import torch
 
-from hf_diloco.core.data_records import FileList
 from hf_diloco.data.readers.files.names import KEY_VERSION, source_name
 from hf_diloco.data.readers.files.parquet import with_reads_on_demand
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
@@ -20,6 +19,7 @@ from hf_diloco.data.sources.dataset_state import DatasetState
 from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded
 from hf_diloco.data.sources.probe import StreamProbe, probe_stream
 from hf_diloco.data.sources.source import Source
+from hf_diloco.protocol.data_records import FileList
 
 _FAMILY = "shards"  # streams are told apart by their files, so that their preprocessing may change
 _MAX_REPEATS = 256

@@ -14,7 +14,6 @@ from accelerate import Accelerator
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import gather_object
 
-from hf_diloco.core.ancestry import Ancestry, Relation
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
@@ -24,6 +23,7 @@ from hf_diloco.integrations.shared.refusals import reject, say
 from hf_diloco.integrations.shared.results import locked, replacing
 from hf_diloco.integrations.shared.saves import shares_directory, unguarded
 from hf_diloco.integrations.shared.schedules import num_steps
+from hf_diloco.protocol.ancestry import Ancestry, Relation
 
 _NUMBERED = re.compile(r"(.*?)(\d+)")
 _RESCUED = "hf-diloco-rescued"

@@ -15,12 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.core.ancestry import Relation
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.learner.warm_up import warm_up
-from hf_diloco.syncer.disk.files import link_tree
+from hf_diloco.protocol.ancestry import Relation
+from hf_diloco.storage.files import link_tree
 
 logger = logging.getLogger(__name__)
 

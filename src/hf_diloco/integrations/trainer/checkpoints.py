@@ -17,7 +17,6 @@ from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel, Trainer, TrainerState, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
-from hf_diloco.core.ancestry import Relation
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.position import keep_copy, relation_of, set_aside, shared_with_parent_error
@@ -27,7 +26,8 @@ from hf_diloco.integrations.trainer.directories import (
     newest_checkpoint,
     redirect_get_last_checkpoint,
 )
-from hf_diloco.syncer.disk.checkpoint import replace_directory
+from hf_diloco.protocol.ancestry import Relation
+from hf_diloco.storage.checkpoint import replace_directory
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from hf_diloco.launcher.backend import LaunchPlan
 from hf_diloco.launcher.instructions import is_loopback
 from hf_diloco.launcher.ray.options import RayOptions
 from hf_diloco.launcher.supervisor import Supervisor
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,7 +27,7 @@ from hf_diloco.launcher.supervisor import SYNCER_GRACE_SECONDS, Supervisor
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.links.port.route import join_address
 from hf_diloco.processes.target import Target
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.storage.run_directory import RunDirectory
 
 _HOST_SETTINGS = ("HF_DILOCO_KERNELS", "HF_DILOCO_LEARNER_THREADS", "HF_DILOCO_SYNCER_THREADS")  # each node has its own
 

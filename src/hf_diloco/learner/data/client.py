@@ -7,11 +7,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core.data_records import Allotment, DataFault, FileEnd, Need
-from hf_diloco.core.progress import LearnerState
 from hf_diloco.core.spans import Spans
 from hf_diloco.data.leases.cursor import DataCursor
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import Allotment, DataFault, FileEnd, Need
+from hf_diloco.protocol.learner.state import LearnerState
 
 _CONFIRM_SECONDS = 3.0  # longest wait for the syncer to confirm an announcement
 

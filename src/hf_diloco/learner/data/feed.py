@@ -13,7 +13,6 @@ from accelerate.utils import send_to_device
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from hf_diloco.core.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, positions_of, size_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.indexed import TableReader
@@ -25,6 +24,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
+from hf_diloco.protocol.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,6 @@ from typing import NamedTuple
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_diloco.core.data_records import FILE_SIZE, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.files.reader import FileBatch, FileReader
@@ -17,6 +16,7 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blameless
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
+from hf_diloco.protocol.data_records import FILE_SIZE, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
 
 _MAX_NAMED_LEASES = 1 << 14
 

@@ -8,9 +8,9 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from hf_diloco.core import messages as ms
 from hf_diloco.data.overlap.digests import ExampleDigests
 from hf_diloco.data.overlap.sample import SAMPLE_SIZE, digest_limit
+from hf_diloco.protocol import messages as ms
 
 _REPORT_EVERY = 8  # steps
 

@@ -15,7 +15,6 @@ from typing import Any
 
 from torch import Tensor
 
-from hf_diloco.core.shards import peer_name
 from hf_diloco.errors import MessageError
 from hf_diloco.links.host.buffers import LEARNER_MAX_FREE_BYTES, BufferPool
 from hf_diloco.links.host.channel import Channel
@@ -23,6 +22,7 @@ from hf_diloco.links.host.helper import Helper
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS, LOCAL_TICK_SECONDS, SHORTEST_LOCAL_TIMEOUT_SECONDS, Loop
 from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER, START_SECONDS
 from hf_diloco.links.transports import Arrival, Destination, Document, Ending, Observer
+from hf_diloco.protocol.shards import peer_name
 
 logger = logging.getLogger(__name__)
 

@@ -12,11 +12,11 @@ import psutil
 
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.core.shards import COORDINATOR, fragments_of
 from hf_diloco.errors import ConfigError, Setting
-from hf_diloco.syncer.disk.rollback import NUM_HOURLY, fallback_step
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import History, SavedRun
+from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.storage.rollback import NUM_HOURLY, fallback_step
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import History, SavedRun
 
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 _FP32_BYTES = 4

@@ -7,15 +7,15 @@ import secrets
 import socket
 
 from hf_diloco.config import split_address
-from hf_diloco.core.messages import ShardEndpoint
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import read_token, write_token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.protocol.messages import ShardEndpoint
+from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.shards.service import ShardService
 
 Address = tuple[str, int]

@@ -14,13 +14,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from torch import Tensor
 
-from hf_diloco.core import messages as ms
-from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
-from hf_diloco.syncer.disk.journal import Journal, Written
-from hf_diloco.syncer.merging import CheckedUpdate, MergeExecutor
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import Journal, Written
+from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
 
 POLL_SECONDS = 0.004  # how often to call `FragmentOwner.poll` while it is busy
 

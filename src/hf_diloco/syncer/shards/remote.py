@@ -17,23 +17,23 @@ from typing import Literal, NamedTuple
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.core import messages as ms
-from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.core.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, fragments_of, owner_of
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
-from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.disk import events
-from hf_diloco.syncer.disk.checkpoint import read_meta
-from hf_diloco.syncer.disk.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
-from hf_diloco.syncer.disk.journal import journal_entry
-from hf_diloco.syncer.disk.rollback import fallback_step
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import Facts, read_history
-from hf_diloco.syncer.disk.tape import Tape
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, fragments_of, owner_of
+from hf_diloco.storage import events
+from hf_diloco.storage.checkpoint import read_meta
+from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import journal_entry
+from hf_diloco.storage.rollback import fallback_step
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import Facts, read_history
+from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
-from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
 

@@ -15,21 +15,21 @@ from functools import partial
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.core import messages as ms
-from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
-from hf_diloco.syncer.admission import RunSpec
-from hf_diloco.syncer.disk.fragment_files import fragment_path, read_fragment
-from hf_diloco.syncer.disk.journal import Journal, replay_journal
-from hf_diloco.syncer.disk.run_directory import RunDirectory
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.storage.fragment_files import fragment_path, read_fragment
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import Journal, replay_journal
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.shards.capacity import check_capacity
 from hf_diloco.syncer.shards.owner import POLL_SECONDS, FragmentOwner
 from hf_diloco.syncer.shards.storage import ShardCheckpoint, ShardStorage
 from hf_diloco.syncer.shards.transfer import IN_ORDER, Download, read_chunk
-from hf_diloco.syncer.state import GlobalState
 
 logger = logging.getLogger(__name__)
 

@@ -12,17 +12,17 @@ from typing import NamedTuple
 import msgspec
 from torch import Tensor
 
-from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.syncer.disk.checkpoint import load_checkpoint, prune_checkpoints, read_meta, save_checkpoint
-from hf_diloco.syncer.disk.files import write_whole
-from hf_diloco.syncer.disk.fragment_files import INCOMING, group_name, owned_groups
-from hf_diloco.syncer.disk.journal import prune_journal
-from hf_diloco.syncer.disk.rollback import all_checkpoints, keep_as_hourly
-from hf_diloco.syncer.disk.run_directory import RunDirectory
-from hf_diloco.syncer.disk.saved_run import archive_newer_checkpoints, keep_for_rollback
-from hf_diloco.syncer.state import GlobalState
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.storage.checkpoint import load_checkpoint, prune_checkpoints, read_meta, save_checkpoint
+from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.fragment_files import INCOMING, group_name, owned_groups
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import prune_journal
+from hf_diloco.storage.rollback import all_checkpoints, keep_as_hourly
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import archive_newer_checkpoints, keep_for_rollback
 
 logger = logging.getLogger(__name__)
 

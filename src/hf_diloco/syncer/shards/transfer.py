@@ -9,9 +9,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from hf_diloco.core import shard_messages as sm
 from hf_diloco.core.memory import SHARD_CHUNK_BYTES, new_buffer
-from hf_diloco.syncer.disk.fragment_files import fragment_path
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.storage.fragment_files import fragment_path
 
 IN_ORDER = torch.empty(0, dtype=torch.uint8)  # messages with a payload keep their order
 

@@ -10,13 +10,13 @@ import fsspec.asyn
 from torch.utils.data import Dataset, get_worker_info
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from hf_diloco.core.data_records import DataPlan, FileEnd, Lease
 from hf_diloco.core.spans import Span
 from hf_diloco.data.readers.files.open_file import Example, Findings, OpenFile
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.whole_files import WholeFiles
 from hf_diloco.data.readers.files.windows import LeaseQueue, Windows
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease
 
 _MAX_INITIAL_FAILURES = 16  # files that may fail before the first example, until the script is blamed instead
 

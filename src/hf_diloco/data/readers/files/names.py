@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import datasets
 import xxhash
 
-from hf_diloco.core.data_records import file_key
 from hf_diloco.data.readers.read_errors import wait_to_retry
 from hf_diloco.data.sources.fingerprint import content_of
+from hf_diloco.protocol.data_records import file_key
 
 KEY_VERSION = 1  # see FileList.version
 

@@ -6,11 +6,11 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hf_diloco.core.data_records import COMPONENT_SIZE, Lease, RowCount
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.stream_stages import Tally
 from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
+from hf_diloco.protocol.data_records import COMPONENT_SIZE, Lease, RowCount
 
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
 _ROWS_PER_COUNT = 1024  # while none of them is bad

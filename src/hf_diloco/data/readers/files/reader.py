@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from hf_diloco.core.data_records import DataPlan, FileEnd, Lease, Need, RowCount
 from hf_diloco.core.spans import Spans, SpanSet
 from hf_diloco.data.readers.files.mixer import Delivery, FileMixer, Mixed, Reads
 from hf_diloco.data.readers.files.open_file import ReadError
 from hf_diloco.data.readers.files.whole_files import NUM_FIRST_LEASES
 from hf_diloco.data.sources.source import Source
+from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease, Need, RowCount
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,6 @@ import numpy as np
 import xxhash
 from datasets.features.features import require_decoding
 
-from hf_diloco.core.data_records import MAX_COMPONENTS
 from hf_diloco.data.readers.files.names import KEY_VERSION, former_keys_of, keys_of, name_of
 from hf_diloco.data.readers.files.parquet import read_on_demand
 from hf_diloco.data.readers.files.storage import is_reachable
@@ -33,6 +32,7 @@ from hf_diloco.data.readers.files.stream_stages import (
 )
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.fingerprint import content_of, seeded
+from hf_diloco.protocol.data_records import MAX_COMPONENTS
 
 MAX_OPEN_FILES = 8  # that a reader mixes; they share the size of the script's shuffle buffer
 _NUM_SAMPLES = 3

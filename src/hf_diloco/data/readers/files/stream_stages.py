@@ -13,8 +13,8 @@ from typing import Any
 
 from datasets.iterable_dataset import _BaseExamplesIterable
 
-from hf_diloco.core.data_records import RowCount
 from hf_diloco.data.readers.read_errors import Cause, cause_of, describe_error
+from hf_diloco.protocol.data_records import RowCount
 
 _MAX_CONSECUTIVE_ERRORS = 32  # more than this suggests a bad file or a bad script, rather than bad rows
 

@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
 
-from hf_diloco.core.data_records import Lease, Need
 from hf_diloco.core.spans import Spans
 from hf_diloco.data.readers.files.open_file import OpenFile
 from hf_diloco.data.readers.files.windows import Taken
+from hf_diloco.protocol.data_records import Lease, Need
 
 NUM_FIRST_LEASES = 2  # one file to open, and one that waits
 

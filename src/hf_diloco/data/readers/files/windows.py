@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from hf_diloco.core.data_records import FILE_SIZE, FileEnd, Lease, rest_of_file
 from hf_diloco.core.spans import Spans, SpanSet
 from hf_diloco.data.readers.files.open_file import Example, Findings, OpenFile
+from hf_diloco.protocol.data_records import FILE_SIZE, FileEnd, Lease, rest_of_file
 
 _NUM_IDLE_FILES = 3  # that stay open without a window, because reopening one means preprocessing its start again
 _MAX_KNOWN_ENDS = 1024

@@ -1,0 +1,1 @@
+"""The equations of Decoupled DiLoCo: how updates are compressed, merged and applied."""

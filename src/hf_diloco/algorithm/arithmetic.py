@@ -1,0 +1,100 @@
+"""Reference implementation of the tensor arithmetic that learners and the syncer perform for each merge."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from hf_diloco._deprecated import renamed_arguments
+from hf_diloco.algorithm import codec
+from hf_diloco.algorithm.codec import Encoded, Slabs, slabs
+from hf_diloco.algorithm.merge import MergeAccumulator, row_norms
+from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.memory import new_buffer
+
+
+@contextmanager
+def exact_denormals() -> Iterator[None]:
+    """Suspend ``torch.set_flush_denormal(True)``, which would give this process other bits than the rest of the run.
+
+    The setting belongs to the calling thread, and threads inherit it when they start.
+    """
+    is_flushing = sys.float_info.min / 2 == 0
+    torch.set_flush_denormal(False)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(is_flushing)
+
+
+class Arithmetic:
+    """PyTorch implementation of the merge operations on flat fp32 tensors. ``kernels.fused`` has a faster subclass."""
+
+    name = "tensor"  # stored with each merge on the event tape
+
+    @exact_denormals()
+    def encode_difference(self, left: Tensor, right: Tensor, wire_format: str) -> Tensor:
+        """Encode ``left - right``, like :func:`~hf_diloco.algorithm.codec.encode`."""
+        return codec.encode(left, wire_format, minus=right)
+
+    @exact_denormals()
+    def advance(
+        self, anchor: Tensor, difference: Encoded, own: Encoded | None, value: Tensor, correction: Tensor | None
+    ) -> str:
+        """Write the new global parameters, ``anchor + difference``, to ``value`` and return their checksum.
+
+        If ``correction`` is given, it is filled by :func:`write_correction`. Raises ``MessageError`` for invalid data.
+        """
+        for new, old, step in zip(slabs(value), slabs(anchor), difference(), strict=True):
+            torch.add(old, step, out=new)
+        if correction is not None:
+            write_correction(value, anchor, own, correction)
+        return codec.digest(value)
+
+    def row_norms(self, fragment: Fragment, update: Slabs) -> Tensor:
+        """Return the norm of each row, like :func:`~hf_diloco.algorithm.merge.row_norms`."""
+        return row_norms(fragment, update)
+
+    @renamed_arguments(room="buffer")
+    def new_accumulator(self, fragment: Fragment, merge: str, buffer: Tensor | None) -> MergeAccumulator:
+        """Return a :class:`~hf_diloco.algorithm.merge.MergeAccumulator`."""
+        return MergeAccumulator(fragment, merge, buffer)
+
+    @exact_denormals()
+    def step_and_publish(
+        self,
+        fragment: Fragment,
+        outer: OuterOptimizer,
+        merged: Tensor,
+        num_learners: int,
+        published: Tensor,
+        wire_format: str,
+        scale: float = 1.0,
+    ) -> tuple[Tensor, str]:
+        """Take the outer step and update ``published``, the copy of the global parameters that learners have.
+
+        The difference between the new global parameters and ``published`` is quantized and added to ``published``.
+        Returns the encoded difference and the new checksum of ``published``. ``merged`` may be overwritten.
+        """
+        scratch = codec.new_slab(published)
+        difference = new_buffer(codec.encoded_size(len(published), wire_format), torch.uint8)
+        moved = outer.moved_slabs({"value": merged}, num_learners, scale)
+        parts = zip(moved, slabs(published), codec.encoded_slabs(difference, wire_format), strict=True)
+        for true, known, encoded in parts:
+            codec.encode_slab(torch.sub(true, known, out=scratch[: len(known)]), wire_format, encoded)
+            known.add_(codec.decode_slab(encoded, wire_format, scratch[: len(known)]))
+        return difference, codec.digest(published)
+
+
+def write_correction(value: Tensor, anchor: Tensor, own: Encoded | None, out: Tensor) -> None:
+    """Write the global change without the learner's own contribution (``value - anchor + own``) to ``out``."""
+    if own is None:
+        torch.sub(value, anchor, out=out)
+        return
+    for part, new, old, update in zip(slabs(out), slabs(value), slabs(anchor), own(), strict=True):
+        torch.sub(new, old, out=part).add_(update)

@@ -1,0 +1,83 @@
+"""A learner's counts of steps and tokens, and the measurements that it reports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.local_fragment import AppliedVersion, InModel, LocalFragment
+from hf_diloco.protocol.pace import StepTimer
+
+
+@dataclass
+class Counters:
+    """The counters of one learner process."""
+
+    steps: int = 0  # completed steps whose token count is known
+    tokens: int = 0
+    steps_overwritten: float = 0.0  # mean over the fragments
+    tokens_overwritten: float = 0.0
+    paused_seconds: float = 0.0  # total time that synchronization has blocked training
+    loss: float | None = None
+    timer: StepTimer = field(default_factory=StepTimer)
+    newest_outer_step: int = 0  # of the publications received
+    num_participants: int = 0  # in the latest one
+    has_peers: bool = False  # another learner has taken part in a merge
+
+    def record_publication(self, message: ms.Publication, learner_id: int) -> None:
+        """Record what a publication says about the run."""
+        self.newest_outer_step = max(self.newest_outer_step, message.version.outer_step)
+        self.num_participants = message.num_participants
+        self.has_peers = self.has_peers or any(who != learner_id for who, _ in message.merged_updates)
+
+    def record_applied(self, applied: AppliedVersion, fragments: Sequence[LocalFragment]) -> None:
+        """Count the steps that an applied version has merged or overwritten."""
+        fragment = fragments[applied.fragment_index]
+        applied.at_step = self.steps
+        fragment.applied = InModel(applied.version, self.steps, applied.keeps_local)
+        if applied.merged is not None:
+            fragment.accounted_steps += applied.merged.steps
+            fragment.accounted_tokens += applied.merged.tokens
+            fragment.asked_at = None
+        if applied.discards_progress:
+            applied.overwritten_steps = self.steps - fragment.accounted_steps
+            self.steps_overwritten += applied.overwritten_steps / len(fragments)
+            self.tokens_overwritten += (self.tokens - fragment.accounted_tokens) / len(fragments)
+            fragment.accounted_steps = self.steps
+            fragment.accounted_tokens = self.tokens
+            fragment.asked_at = None
+
+    def report(self, global_step: int, *, finished: bool) -> ms.Progress:
+        """Return a progress message for the syncer."""
+        return ms.Progress(
+            global_step=global_step,
+            steps=self.steps,
+            tokens=self.tokens,
+            step_seconds=max(self.timer.step_seconds, 1e-6),
+            loss=self.loss,
+            finished=finished,
+            tokens_overwritten=round(self.tokens_overwritten),
+            paused_seconds=round(self.paused_seconds, 3),
+        )
+
+    def metrics(self, fragments: Sequence[LocalFragment], total_steps: int) -> dict[str, float]:
+        """Return the metrics to log. ``steps_overwritten`` and ``merged_fraction`` refer to this process only.
+
+        - ``diloco/outer_step``: global step of the newest merge received.
+        - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as merges are staggered.
+        - ``diloco/participants``: number of learners in the newest merge.
+        - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
+        - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
+        """
+        held = [fragment.version.outer_step for fragment in fragments if fragment.version is not None]
+        accounted = sum(fragment.accounted_tokens for fragment in fragments) / max(len(fragments), 1)
+        merged_fraction = (accounted - self.tokens_overwritten) / self.tokens if self.tokens else 0.0
+        return {
+            "diloco/outer_step": min(self.newest_outer_step, total_steps),  # the last merges come after the end
+            "diloco/staleness": self.newest_outer_step - sum(held) / len(held) if held else 0.0,
+            "diloco/participants": self.num_participants,
+            "diloco/steps_overwritten": self.steps_overwritten,
+            "diloco/merged_fraction": merged_fraction,
+            "diloco/goodput": merged_fraction,
+        }

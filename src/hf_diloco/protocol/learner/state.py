@@ -1,0 +1,479 @@
+"""Learner-side protocol state machine, the counterpart of :class:`~hf_diloco.protocol.syncer.rounds.Rounds`.
+
+``LearnerState`` does no I/O and never blocks. :class:`~hf_diloco.learner.exchange.Exchange` drives it as follows:
+
+- To apply a global update, it decodes the ``Arrival`` from ``handle``, calls ``decoded``, and runs the operation
+  returned by ``plan``.
+- To compare the model with a checksum from the syncer, it runs the read from ``plan``, checks the ``Arrival`` from
+  ``settle``, and passes the result to ``decoded``.
+- To send a local update, it runs the read from ``plan``, encodes the ``PendingUpdate`` from ``settle``, and passes the
+  payload to ``encoded``.
+
+An operation is planned at a step boundary and executed either immediately (one rank) or at a later boundary (several
+ranks). Planning updates the fragment's ``version`` and ``anchor`` (its last global parameters). Steps and tokens are
+counted on execution, because the model keeps training until then. Operations on a fragment execute in planning order,
+so a local update always matches the anchor it was planned with. With several ranks, a step is counted one boundary
+later, when the token counts of all ranks are available.
+
+The learner as a whole has three independent states. A row gives the old state, the input and the new state::
+
+    connection  down       link_up                      up (`link.is_up`); pending requests and arrivals are dropped
+                up         link_down                    down; training continues
+    life cycle  new        Welcome                      joining (`welcome`, `fragments`)
+                joining    Start, all fragments held    training (`has_begun`)
+                training   Stop                         stopping (`stopped`)
+                any        final_messages               finished or leaving, which is repeated on each connection
+                any        Released                     released; done when `has_final_values`
+    reset       NONE       UpdateRefused(start_over)    WANTED; `plan` waits until no arrival is being decoded
+                WANTED     plan                         PLANNED; `plan` returns nothing else
+                PLANNED    settle                       NONE, or WANTED if it was requested again
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from enum import Flag, IntEnum, auto
+from typing import TYPE_CHECKING, Any
+
+from hf_diloco._deprecated import moved_attributes, renamed
+from hf_diloco.errors import LearnerRefusedError, MessageError
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.counters import Counters
+from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
+from hf_diloco.protocol.pace import Clock
+
+
+class OperationKind(IntEnum):
+    """The type of an ``Operation``. The payload of an operation, if any, is a flat fp32 vector for one fragment."""
+
+    WELCOME = 1  # share the run's settings with all ranks
+    SUPPLY = 2  # read the whole model, to initialize the syncer
+    ADD = 3  # payload: the correction to add to the live value
+    WRITE = 4  # payload: the published value, which replaces the live one
+    CUT = 5  # read the fragment, for an update or an offer
+    START_OVER = 6  # write the published values of all fragments
+    ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step, and leave the model as it is
+    EVALUATE = 8  # evaluate the published values after this boundary
+    MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
+    KEEP_UP = ADVANCE_CLOCK  # deprecated alias
+
+    @property
+    def has_payload(self) -> bool:
+        return self in (OperationKind.ADD, OperationKind.WRITE, OperationKind.MIX)
+
+    @property
+    def concerns_all(self) -> bool:
+        """Whether the operation affects all fragments rather than one."""
+        return not self.has_payload and self is not OperationKind.CUT
+
+
+@dataclass(eq=False)
+class Operation:
+    """An operation that all ranks run at the same step boundary. Fields after ``payload`` are set only on rank 0."""
+
+    kind: OperationKind
+    fragment_index: int = 0
+    outer_step: int = 0  # of the version to apply, or the clock's new value
+    payload: Any = None
+    settled: list[AppliedVersion] = field(default_factory=list)
+    cut: PendingUpdate | None = None
+    offer: Arrival | None = None
+
+
+class _Reset(Flag):
+    """The state of a reset to the global parameters."""
+
+    NONE = 0
+    WANTED = auto()
+    PLANNED = auto()
+
+
+@dataclass
+class LinkState:
+    """The state of a learner's connection to the syncer."""
+
+    is_up: bool = False
+    num_connections: int = 0
+    down_since: float = 0.0  # or when the syncer last answered that it is starting
+    sent_reason: str | None = None  # the leaving reason last sent on this connection
+
+    @property
+    def was_up(self) -> bool:
+        """Whether the learner has been connected at any time."""
+        return self.num_connections > 0
+
+
+# Work for the driver: send a message or an update, decode, encode, or acknowledge a version.
+Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
+
+
+@renamed(
+    last_words="final_messages",
+    linked="link.is_up",
+    ever_linked="link.was_up",
+    **{name: f"link.{name}" for name in ("num_connections", "down_since")},
+    **{name: f"counters.{name}" for name in Counters.__dataclass_fields__},
+)
+class LearnerState:
+    """Tracks a learner's synchronization state and plans the operations to run between training steps.
+
+    The state may be read from any thread, but methods that modify it must not be called concurrently.
+
+    Args:
+        learner_id: Id of this learner.
+        hello: Template for the first message of each connection. The global step and versions are filled in.
+        clock: The learner's global step counter.
+    """
+
+    def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
+        self._learner_id = learner_id
+        self._hello = hello
+        self.clock = clock
+        self.fragments: list[LocalFragment] = []
+        self.link = LinkState()
+        self.counters = Counters()
+        # The life cycle
+        self.welcome: ms.Welcome | None = None
+        self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
+        self.stopped = self.released = self.uploads = False
+        self.has_trained = self._finished = False
+        # The syncer's requests for the next step boundary
+        self._priority_operations: dict[OperationKind, Operation] = {}  # operations that precede all others, in order
+        self._reset = _Reset.NONE
+        self.must_evaluate = False
+        self.best_score: float | None = None  # of the run's previous evaluations
+        self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
+
+    # Queries
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the learner has received every fragment and may start training."""
+        is_healed = bool(self.fragments) and all(fragment.version is not None for fragment in self.fragments)
+        return is_healed and (self.started_at is not None or self.released) and not self._priority_operations
+
+    @property
+    def _holds_global_parameters(self) -> bool:
+        return any(fragment.applied.version.incarnation for fragment in self.fragments)
+
+    @property
+    def has_final_values(self) -> bool:
+        """Whether the run has finished and all final global updates have been applied or scheduled."""
+        return self.released and all(fragment.arrival is None for fragment in self.fragments)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether an operation is pending for the next step boundary."""
+        work = any(fragment.has_arrived or fragment.has_offer or fragment.can_answer for fragment in self.fragments)
+        return work or bool(self._priority_operations) or _Reset.WANTED in self._reset
+
+    @property
+    def num_cuts(self) -> int:
+        """The number of local updates that are planned but not yet encoded."""
+        return sum(fragment.cut is not None for fragment in self.fragments)
+
+    @property
+    def halts(self) -> bool:
+        """Whether the learner has reached the step at which it must pause during a replay."""
+        return self._pause_at_step is not None and self.counters.steps >= self._pause_at_step
+
+    def unmerged_steps(self) -> int:
+        """Return the largest number of unmerged steps in any fragment."""
+        return max((self.counters.steps - fragment.accounted_steps for fragment in self.fragments), default=0)
+
+    def metrics(self) -> dict[str, float]:
+        """Return the metrics of :meth:`Counters.metrics`."""
+        return self.counters.metrics(self.fragments, self.welcome.total_steps if self.welcome else 0)
+
+    def report(self) -> ms.Progress:
+        """Return a progress message for the syncer."""
+        report = self.counters.report(self.clock.global_step, finished=self._finished or self.released)
+        accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
+        return replace(report, tokens_accounted=accounted)
+
+    # Connection and messages
+
+    def link_up(self) -> ms.Hello:
+        """Record a new connection and return the ``Hello`` message with the learner's current fragment versions."""
+        self.link.is_up = True
+        self.link.num_connections += 1
+        self.link.sent_reason = None
+        for fragment in self.fragments:
+            fragment.ask = fragment.arrival = None
+            fragment.reconnect()
+        held = tuple(fragment.applied.version for fragment in self.fragments)
+        applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
+        kept = tuple(fragment.index for fragment in self.fragments if fragment.applied.keeps_local)
+        hello = self._hello  # with the run key of its checkpoint, until that checkpoint's parameters are replaced
+        if self.welcome and self._holds_global_parameters:
+            hello = replace(hello, run_key=self.welcome.run_key)
+        return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at, kept=kept)
+
+    def link_down(self, now: float, *, is_starting: bool = False) -> None:
+        """Record a lost connection. Unmerged steps and received global updates are kept."""
+        self.link.down_since = now if self.link.is_up or is_starting else self.link.down_since
+        self.link.is_up = False
+        self._priority_operations.pop(OperationKind.SUPPLY, None)  # the syncer asks again if it needs this model
+        for fragment in self.fragments:
+            fragment.ask = None
+
+    def handle(self, message: ms.Message, now: float) -> Action | None:
+        """Process one message from the syncer.
+
+        Args:
+            message: The message.
+            now: Seconds on a monotonic clock.
+
+        Returns:
+            The action to perform immediately, if any.
+
+        Raises:
+            LearnerRefusedError: The syncer serves a different run.
+            MessageError: The message refers to an unknown fragment.
+        """
+        match message:
+            case ms.Welcome():
+                self._on_welcome(message)
+            case ms.SendValues():
+                self._prioritize(OperationKind.SUPPLY)
+            case ms.Start():
+                self.started_at = message.outer_step
+                self._prioritize(OperationKind.ADVANCE_CLOCK, message.outer_step)
+            case ms.Publication():
+                return self._on_publication(message)
+            case ms.Ask():
+                return self._fragment(message.fragment_index).ask_for(message, self.counters.steps, now)
+            case ms.RoundClosed():
+                self._fragment(message.fragment_index).close(message.round, is_missed=message.is_missed)
+            case ms.Attached():
+                for index in message.fragment_indices:
+                    self._fragment(index).reconnect()
+            case ms.UpdateRefused():
+                self._on_update_refused(message)
+            case ms.Evaluate():
+                self.must_evaluate = True
+                self.best_score = message.best_score
+            case ms.TrainUntil():
+                self._pause_at_step = message.steps
+            case ms.Stop():
+                self.stopped = True
+            case ms.Released():
+                self.released = True
+                self.uploads = message.uploads
+        return None
+
+    def _prioritize(self, kind: OperationKind, outer_step: int = 0) -> None:
+        self._priority_operations[kind] = Operation(kind, outer_step=outer_step)
+
+    def _on_welcome(self, message: ms.Welcome) -> None:
+        if self.welcome is None:
+            self.fragments = [LocalFragment(index) for index in range(message.num_fragments)]
+        elif self.welcome.num_fragments != message.num_fragments:
+            raise LearnerRefusedError(
+                f"The syncer now serves a different run, with {message.num_fragments} fragments instead of "
+                f"{self.welcome.num_fragments}. Restart this learner to join it."
+            )
+        elif message.legacy_digest not in ("", self.welcome.legacy_digest):
+            raise LearnerRefusedError("The syncer now serves a different run. Restart this learner to join it.")
+        # Until a run has published parameters it may begin again, with another id and data plan.
+        if self.welcome is None or not self._holds_global_parameters or self.welcome.total_steps != message.total_steps:
+            self._prioritize(OperationKind.WELCOME)  # all ranks need the run's settings
+        self.welcome = message
+
+    def _on_publication(self, message: ms.Publication) -> Action | None:
+        self.counters.record_publication(message, self._learner_id)
+        action = self._fragment(message.fragment_index).publish(message, self._learner_id)
+        return None if message.is_offer and isinstance(action, Arrival) else action
+
+    def _on_update_refused(self, message: ms.UpdateRefused) -> None:
+        self._fragment(message.fragment_index).close(message.round)
+        # Reset all fragments at one boundary, because a diverged fragment would corrupt the others again.
+        if message.start_over:
+            self._reset |= _Reset.WANTED
+
+    def _fragment(self, index: int) -> LocalFragment:
+        if not 0 <= index < len(self.fragments):
+            raise MessageError(f"The syncer referred to fragment {index}, but there are only {len(self.fragments)}.")
+        return self.fragments[index]
+
+    def decoded(self, arrival: Arrival, value: Any, correction: Any = None) -> Action | None:
+        """Queue a decoded global update for the next step boundary.
+
+        Args:
+            arrival: The global update.
+            value: The fragment's new global parameters, or ``None`` if their checksum did not match.
+            correction: The tensor to add to the model: the change in global parameters plus the merged local update.
+
+        Returns:
+            A request for the full fragment if the checksum did not match, otherwise ``None``.
+        """
+        arrival.value = value
+        arrival.correction = correction
+        index = arrival.publication.fragment_index
+        if value is not None or self.fragments[index].arrival is not arrival:  # or the offer is from an old connection
+            return None
+        self.fragments[index].arrival = None
+        return ms.NeedFull(fragment_index=index)
+
+    def encoded(self, cut: PendingUpdate, payload: Any) -> Action:
+        """Store the encoded payload of a pending update and return the update to send."""
+        return self.fragments[cut.ask.fragment_index].encoded(payload)
+
+    # Step boundaries
+
+    def begin(self, now: float) -> None:
+        """Start timing the first inner step."""
+        self.counters.timer.begin(now)
+
+    def step(self, loss: float | None, now: float) -> None:
+        """Record one inner step and its duration."""
+        self.clock.step()
+        self.counters.loss = loss
+        self.has_trained = True
+        self.counters.timer.step(now)
+
+    def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
+        """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.
+
+        Args:
+            reason: Why the learner is leaving early. Empty if it has finished.
+            preempted: Whether it is shutting down after a signal.
+        """
+        self._finished = self._finished or not reason
+        if not self.link.is_up or self.link.sent_reason == reason:
+            return []
+        self.link.sent_reason = reason
+        return [self.report(), *([ms.Leaving(reason=reason, preempted=preempted)] if reason else [])]
+
+    def plan(self, max_operations: int, now: float, max_copies: int | None = None) -> list[Operation]:
+        """Return the operations to run at this step boundary.
+
+        A pending global update is always applied to a fragment before the fragment is copied for sending.
+
+        Args:
+            max_operations: The maximum number of operations to return.
+            now: Seconds on a monotonic clock.
+            max_copies: The maximum number of fragments to copy in order to send their pseudogradients to the syncer.
+                The oldest requests are answered first. If ``None``, there is no limit.
+        """
+        if not max_operations or _Reset.PLANNED in self._reset:
+            return []
+        if self._priority_operations:
+            return [self._priority_operations.pop(next(iter(self._priority_operations)))]
+        if _Reset.WANTED in self._reset:
+            # A publication being decoded may include a local update that the reset would discard.
+            is_decoding = any(fragment.arrival is not None and not fragment.has_arrived for fragment in self.fragments)
+            return [] if is_decoding else [self._plan_reset()]
+        planned: list[Operation] = []
+        requests = sorted((one.ask[1], one.index) for one in self.fragments if one.ask is not None and one.can_answer)
+        answered = {index for _, index in requests[:max_copies]}
+        # Plan requested fragments first, because the syncer is waiting for them and the plan's size is limited.
+        for fragment in sorted(self.fragments, key=lambda fragment: fragment.ask is None):
+            if fragment.has_arrived and len(planned) < max_operations:
+                planned.append(self._apply(fragment))
+            if fragment.has_offer and len(planned) < max_operations:
+                assert fragment.arrival is not None
+                fragment.arrival.is_read = True
+                planned.append(Operation(OperationKind.CUT, fragment.index, offer=fragment.arrival))
+            if fragment.ask is not None and fragment.index in answered and len(planned) < max_operations:
+                (ask, arrived_at), fragment.ask = fragment.ask, None
+                if fragment.version is not None:
+                    fragment.cut = PendingUpdate(
+                        ask, now - arrived_at, fragment.anchor, fragment.version, diverged_at=fragment.diverged_at
+                    )
+                    planned.append(Operation(OperationKind.CUT, fragment.index, cut=fragment.cut))
+        if self.must_evaluate and len(planned) < max_operations:  # after applying the pending global updates
+            self.must_evaluate = False
+            planned.append(Operation(OperationKind.EVALUATE))
+        return planned
+
+    def _apply(self, fragment: LocalFragment) -> Operation:
+        assert self.welcome is not None
+        assert fragment.arrival is not None
+        carries = self.welcome.on_arrival == "carry"
+        arrival = fragment.arrival
+        is_stale = fragment.carries_too_much(self.counters.steps, self.welcome.sync_every)
+        keeps = carries and self.has_trained and not is_stale
+        keeps_local = keeps and fragment.keeps_local(self.counters.steps, self.welcome.sync_every)
+        fragment.record_arrival(self.counters.steps, keeps_local=keeps_local)
+        settled = fragment.take(discards_progress=not keeps)
+        if keeps_local:
+            settled.keeps_local = True
+            return Operation(OperationKind.ADVANCE_CLOCK, fragment.index, settled.version.outer_step, settled=[settled])
+        kind, payload = (OperationKind.ADD, arrival.correction) if keeps else (OperationKind.WRITE, arrival.value)
+        if arrival.pinned_value is not None:
+            payload = arrival.pinned_value
+        if self.welcome.local_mix and self.has_trained:
+            kind = OperationKind.MIX
+        return Operation(kind, fragment.index, settled.version.outer_step, payload, [settled])
+
+    def _plan_reset(self) -> Operation:
+        """Plan to restore the global parameters of all fragments together, and block other operations until then."""
+        self._reset = _Reset.PLANNED
+        settled = [fragment.start_over(self.counters.steps) for fragment in self.fragments]
+        return Operation(
+            OperationKind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled
+        )
+
+    def settle(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
+        """Record the steps and operations that were completed at a step boundary.
+
+        Args:
+            steps: Number of newly completed inner steps.
+            tokens: Number of tokens in those steps, summed over ranks.
+            done: The executed operations in order, each paired with the parameters that it read.
+
+        Returns:
+            The actions to perform, in order.
+        """
+        self.counters.steps += steps
+        self.counters.tokens += tokens
+        overwritten_before = self.counters.tokens_overwritten
+        actions: list[Action] = []
+        for operation, live in done:
+            for settled in operation.settled:
+                settled.live = live
+                self.counters.record_applied(settled, self.fragments)
+                actions.append(settled)
+            if operation.cut is not None:
+                operation.cut.live = live
+                actions.append(self._answer(operation.cut))
+            if operation.offer is not None:
+                operation.offer.live = live
+                actions.append(operation.offer)
+            if operation.kind is OperationKind.START_OVER:
+                self._reset &= ~_Reset.PLANNED
+                actions.append(ms.WasReset(at_step=self.counters.steps))
+        if steps and self.welcome is not None and self.welcome.on_arrival == "carry":
+            for fragment in self.fragments:
+                fragment.check_divergence(self.counters.steps, self.welcome.sync_every, is_connected=self.link.is_up)
+        if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
+            actions.append(self.report())
+        elif not steps and self.counters.tokens_overwritten > overwritten_before:
+            # No later step may report this loss, and the run can end as soon as the version is acknowledged.
+            actions.insert(0, self.report())
+        return actions
+
+    def _answer(self, cut: PendingUpdate) -> Action:
+        """Return the update to encode, or an empty update if the fragment has no unmerged step."""
+        assert self.welcome is not None
+        fragment = self.fragments[cut.ask.fragment_index]
+        ask = cut.ask
+        cut.update = ms.Update(
+            round=ask.round,
+            fragment_index=ask.fragment_index,
+            update_id=f"{self._hello.incarnation}/{ask.round.incarnation}.{ask.round.number}",
+            steps=self.counters.steps - fragment.accounted_steps,
+            tokens=self.counters.tokens - fragment.accounted_tokens,
+            anchor=cut.version,
+            wire_format=self.welcome.wire_format,
+            held_seconds=cut.held_seconds,
+            at_step=self.counters.steps,
+            diverged_at=cut.diverged_at,
+        )
+        return cut if cut.update.steps else fragment.encoded(None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -1,0 +1,474 @@
+"""Messages between learners and the syncer.
+
+Each message is a frozen dataclass, serialized by :mod:`hf_diloco.protocol.message_json`. Some have a payload (one uint8
+tensor). Messages with a payload, even an empty one, arrive in order. Messages without one may overtake them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from hf_diloco._deprecated import moved_attributes
+from hf_diloco.core.spans import Spans
+from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
+
+DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
+
+
+class Version(NamedTuple):
+    """Identifies a version of a fragment by the number of the syncer process and the outer step that produced it."""
+
+    incarnation: int
+    outer_step: int
+
+
+_NO_VERSION = Version(0, 0)
+
+
+class RoundId(NamedTuple):
+    """Identifies a merge round by the number of the syncer process that opened it and a sequence number."""
+
+    incarnation: int
+    number: int
+
+
+class Shares(NamedTuple):
+    """How much the updates of one merge count. See :mod:`hf_diloco.protocol.syncer.shares`."""
+
+    num_learners: int  # that are working, in this merge or not; it determines the momentum and the boost
+    step_scale: float = 1.0  # multiplies the outer step
+    diverged_share: float = 0.0  # how far the parameters move toward the mean of the diverged learners
+
+
+# ---------------------------------------------------------------------------------------------- learner -> syncer
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hello:
+    """The learner's first message on every connection."""
+
+    incarnation: str  # unique per learner process and run; unchanged by reconnecting
+    host: str  # hostname and pid, for log messages
+    shapes: tuple[tuple[str, tuple[int, ...]], ...]  # canonical name and shape of each trainable tensor
+    constants_digest: str  # hash of the frozen parameters and persistent buffers
+    total_steps: int | None  # from the training script; None accepts the syncer's value
+    steps_from_epochs: bool = False  # total_steps is derived from epochs, so it may differ from the run's
+    num_shards: int | None  # passed to shard_dataset; None if it was not called
+    library_version: str  # hf_diloco.__version__
+    global_step: int  # 0 for a new process
+    held: tuple[Version, ...]  # version of each fragment; empty for a new process
+    applied_at: tuple[int, ...] = ()  # the inner step at which each version was applied
+    apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
+    data: DataSpec | None = None  # the training set, if the syncer should distribute it
+    bookmark: str = ""  # from the `DataLease` that its checkpoint holds
+    resumed_at: int = 0  # the global step of its checkpoint
+    run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
+    kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
+
+    @property
+    def arrivals(self) -> list[list[int]]:
+        """For the tape: each version, the inner step at which it was applied, and a 1 if it is in ``kept``."""
+        arrivals = [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
+        return [[*arrival, 1] if index in self.kept else arrival for index, arrival in enumerate(arrivals)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SupplyFragment:
+    """Uploads the initial parameters of one fragment. The payload is fp32, or bf16 if that is lossless."""
+
+    fragment_index: int
+    wire_format: Literal["fp32", "bf16"] = "fp32"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SupplyConstant:
+    """Transfers one frozen parameter or persistent buffer. The payload contains the tensor's bytes."""
+
+    name: str
+    dtype: str  # as in "float32"
+    shape: tuple[int, ...]
+    is_running: bool = False  # a batch norm statistic, which changes during training
+    is_bf16: bool = False  # the payload is bf16, which holds these fp32 values exactly
+
+
+@dataclass(frozen=True, kw_only=True)
+class Statistic:
+    """Uploads the raw bytes of a buffer that changed during training. Sent when a learner finishes or leaves."""
+
+    name: str
+    dtype: str  # as in "float32"
+    shape: tuple[int, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SupplyFile:
+    """Uploads a file to export with the weights, such as config.json. The payload is the file's content."""
+
+    name: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Supplied:
+    """Marks the end of the initial model transfer. Sent with an empty payload so it cannot overtake earlier data."""
+
+    global_step: int = 0  # the step of the checkpoint that the parameters come from
+
+
+@dataclass(frozen=True, kw_only=True)
+class Progress:
+    """A learner's progress report, sent at most 20 times per second."""
+
+    global_step: int
+    steps: int  # inner steps done by this process
+    tokens: int  # tokens trained by this process
+    step_seconds: float  # moving average of the inner step time
+    loss: float | None = None  # the latest training loss
+    finished: bool = False  # training has ended and the learner waits for the final parameters
+    tokens_overwritten: int = 0  # tokens of discarded local progress, averaged over fragments
+    paused_seconds: float = 0.0  # total time that the training thread has spent on synchronization
+    tokens_accounted: int = 0  # tokens that the learner has seen merged or has discarded, averaged over fragments
+
+
+@dataclass(frozen=True, kw_only=True)
+class Alive:
+    """Reports that the training thread is working or waiting for the run, although it may take no steps."""
+
+    begins_evaluation: bool = False  # the one that :class:`Evaluate` asked for
+
+
+@dataclass(frozen=True, kw_only=True)
+class Update:
+    """A learner's pseudogradient for one fragment, in reply to :class:`Ask`. The payload is empty if ``steps`` is 0."""
+
+    round: RoundId
+    fragment_index: int
+    update_id: str  # derived from the learner incarnation and the round, so a resent update has the same id
+    steps: int  # inner steps that no earlier merge includes
+    tokens: int
+    anchor: Version  # the base version; the payload is the encoded ``anchor - value``
+    wire_format: str
+    held_seconds: float  # time from receiving the request to the step boundary that answered it
+    at_step: int = 0  # inner steps completed by this process
+    diverged_at: int | None = None  # if the learner has diverged, the last outer step that its parameters include
+
+
+@dataclass(frozen=True, kw_only=True)
+class Applied:
+    """Acknowledges that the learner has applied a global update."""
+
+    fragment_index: int
+    version: Version
+    digest: str  # computed by the learner from its copy
+    at_step: int = 0  # inner steps completed by this process
+    keeps_local: bool = False  # the learner has diverged, so only its anchor changed
+
+
+@dataclass(frozen=True, kw_only=True)
+class WasReset:
+    """Reports when the learner was reset to the global parameters, so that a replay can repeat it."""
+
+    at_step: int  # inner steps completed by this process
+
+
+@dataclass(frozen=True, kw_only=True)
+class NeedFull:
+    """Requests a full copy of a fragment. Sent when a global update has a mismatched base version or checksum."""
+
+    fragment_index: int
+    held: Version | None = None  # set if only the base was wrong, so that a difference from this version is enough
+
+
+@dataclass(frozen=True, kw_only=True)
+class NeedConstants:
+    """Requests the frozen tensors that differ between the learner and the syncer.
+
+    The syncer replies with one ``SupplyConstant`` message per tensor, followed by ``Supplied``.
+    """
+
+    digests: tuple[tuple[str, str], ...]  # name and hash of each constant that the learner would replace
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evaluated:
+    """Reports a learner's evaluation results, in reply to :class:`Evaluate`."""
+
+    outer_step: int  # the latest outer step known to the learner
+    loss: float | None  # None if the learner has no evaluation dataset
+    score: float | None  # selects the best model; lower is better
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataReport:
+    """Reports the data used by a learner's latest steps. It is sent before the updates that include those steps."""
+
+    first_record: int  # the index of ``steps[0]`` among all records of this process
+    steps: tuple[StepData, ...] = ()
+    held: Spans | None = None  # leased positions not yet read; None if unchanged
+    epoch_ends: tuple[int, ...] = ()  # set when the learner finds a new epoch end in a stream
+    is_settled: bool = False  # no step is left to merge
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataRequest(DataReport):
+    """A data report that also requests more training data. Each learner has at most one request in flight."""
+
+    number: int
+    num_wanted: int  # positions
+    global_step: int = 0
+    is_waiting: bool = False  # the learner is out of data and its last lease was empty
+    file_wants: tuple[FileWant, ...] = ()  # instead of num_wanted, for a stream of files
+    file_ends: tuple[int, ...] = ()  # positions at which files have ended since the last request
+    wants_bookmark: bool = False
+    attempt: DataFault | None = None  # watched positions in use, which are blamed if the process is lost
+    faults: tuple[DataFault, ...] = ()  # since the last request
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainedExamples:
+    """Reports a sample of the examples that a learner has trained on since its previous report."""
+
+    digests: tuple[int, ...]  # all those that are below the limit
+    limit: int
+    is_verified: bool = False  # it leases data that the syncer does not shuffle, and a position determines the example
+
+
+@dataclass(frozen=True, kw_only=True)
+class Leaving:
+    """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
+
+    reason: str
+    preempted: bool = False  # as in `Goodbye`, for which a preempted learner may have no time left
+
+
+@dataclass(frozen=True, kw_only=True)
+class Goodbye:
+    """The last message before a learner disconnects. Sent with an empty payload so it cannot overtake updates."""
+
+    reason: str
+    for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
+    preempted: bool = False  # it is shutting down after a signal
+
+
+# ---------------------------------------------------------------------------------------------- syncer -> learner
+
+
+@dataclass(frozen=True, kw_only=True)
+class Welcome:
+    """Admits the learner and sends it the run's settings."""
+
+    incarnation: int  # of the syncer
+    num_fragments: int  # P
+    sync_every: int  # H
+    outer_step: int  # t
+    total_steps: int
+    on_arrival: str  # "carry" or "overwrite"
+    wire_format: str
+    expected_learners: int  # the run starts when this many learners hold the initial parameters
+    start_timeout_seconds: float  # or this long after the first one does
+    local_mix: float = 0.0
+    save_every: int | None = None
+    data: DataPlan | None = None  # None: the learner samples its data itself
+    syncer_shards: int = 1
+    shares_constants: bool = False  # the syncer answers NeedConstants
+    legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
+    run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
+    ancestry: Ancestry = field(default_factory=Ancestry)
+    weight_decay_factor: float = 1.0  # see learner/weight_decay.py
+
+
+@dataclass(frozen=True, kw_only=True)
+class SendValues:
+    """Requests the initial parameters from the first learner."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Refused:
+    """Tells a learner that the syncer has rejected it, and why."""
+
+    reason: str  # the cause and the remedy
+    is_evicted: bool = False
+    is_run_lost: bool = False  # the learner may hold the only current model
+
+
+@dataclass(frozen=True, kw_only=True)
+class Start:
+    """Tells a learner to start training. It is sent once enough learners have the initial parameters."""
+
+    outer_step: int  # the current outer step
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ask:
+    """Asks a learner to send its update for a fragment at the next step boundary."""
+
+    round: RoundId
+    fragment_index: int
+    version: Version = _NO_VERSION  # the current one, which a diverged learner must hold before it answers
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataLease:
+    """Assigns ranges of training examples to a learner, in reply to a :class:`DataRequest`."""
+
+    number: int
+    leases: tuple[Lease, ...]  # for this learner alone
+    is_scarce: bool  # the free positions or files are running out
+    spare: tuple[Spare, ...]  # in case the next lease is late
+    readers: tuple[int, ...]  # the learners that share the dataset
+    progress: int  # positions that they have read
+    num_resolved: int  # number of this learner's records that it need not send again
+    is_complete: bool  # the run has completed its epochs
+    revoked: Spans = ()  # held positions that are no longer this learner's to read
+    watched: Spans = ()  # held positions that may have caused a failure; see DataRequest.attempt
+    bookmark: str = ""  # the first line of the run's bookmark, on request; see data/leases/bookmark.py
+    bookmark_files: str = ""  # its second line, if that has changed
+
+    @property
+    def spans(self) -> Spans:
+        """The leased positions."""
+        return tuple(span for lease in self.leases for span in lease.spans)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evaluate:
+    """Requests an evaluation of the global model at the learner's next step boundary."""
+
+    best_score: float | None  # of the previous evaluations
+
+
+@dataclass(frozen=True, kw_only=True)
+class UpdateRefused:
+    """Notifies a learner that its update was invalid and will not be merged."""
+
+    round: RoundId
+    fragment_index: int
+    reason: str
+    start_over: bool  # discard local progress and continue from the global parameters
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundClosed:
+    """Notifies learners that a round has closed: pending requests are cancelled and late updates are discarded."""
+
+    round: RoundId
+    fragment_index: int
+    is_missed: bool = False  # the recipient's update has not arrived; if it does, another `RoundClosed` confirms that
+
+
+@dataclass(frozen=True, kw_only=True)
+class Publication:
+    """Publishes a new version of a fragment.
+
+    The payload is the fp32 value, or the encoded differences of all merges since ``base``, concatenated in order.
+
+    If ``is_offer`` is set, only the checksum is sent, because the learner may already have the same parameters. If its
+    own checksum differs, the learner replies with :class:`NeedFull`.
+    """
+
+    fragment_index: int
+    version: Version
+    base: Version | None  # None: the payload is the full value
+    merged_updates: tuple[tuple[int, str], ...]  # by learner id, the last update merged into this fragment
+    is_offer: bool = False
+    closed_round: RoundId | None  # the fragment's newest closed round; older unmerged updates will never be merged
+    # learners in the latest merge; this field and the following ones are set with the payload
+    num_participants: int = 0
+    wire_format: str = ""
+    digest: str = ""  # of the value after applying
+    keeps_local: bool | None = None  # a replay dictates `Applied.keeps_local`
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stop:
+    """Tells a learner to stop training at the next step boundary and wait for the final parameters."""
+
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainUntil:
+    """Tells a learner in a replay to pause after ``steps`` inner steps until it receives the next ``TrainUntil``."""
+
+    steps: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Released:
+    """Tells a learner that the final model is saved and that it may exit.
+
+    The optional payload contains the model's final buffers in safetensors format.
+    """
+
+    uploads: bool = False  # whether this learner pushes the model to the Hub
+
+
+@dataclass(frozen=True, kw_only=True)
+class Notice:
+    """A warning to show in the learner's log."""
+
+    text: str
+
+
+# ------------------------------------------------------------------------------------------------- syncer shards
+
+
+class ShardEndpoint(NamedTuple):
+    """The address at which learners reach a syncer shard."""
+
+    shard_index: int
+    host: str  # empty: the coordinator's host
+    port: int
+    fingerprint: str | None  # of its TLS certificate
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardRoutes:
+    """Tells a learner the addresses of the known shards. Sessions are explained in :mod:`hf_diloco.protocol.shards`."""
+
+    session: str
+    endpoints: tuple[ShardEndpoint, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attach:
+    """Tells a shard which session the learner's subsequent messages belong to. The payload is empty."""
+
+    session: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attached:
+    """A shard's reply to :class:`Attach`, listing the fragments that it serves. The payload is empty."""
+
+    session: str
+    fragment_indices: tuple[int, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardControl:
+    """Wraps a message from :mod:`hf_diloco.protocol.shard_messages`. The payload is usually empty."""
+
+    body: str
+
+
+Message = (
+    Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
+    | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
+    | TrainedExamples
+    | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
+    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
+    | ShardRoutes | Attach | Attached | ShardControl
+)  # fmt: skip
+
+
+class Send(NamedTuple):
+    """An action that tells the syncer to send a message to the given learners."""
+
+    learner_ids: tuple[int, ...]
+    message: Message
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

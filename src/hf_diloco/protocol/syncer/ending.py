@@ -1,0 +1,112 @@
+"""Logic for ending a run: stop the learners, run the final merges, save the model and let the learners exit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.protocol.messages import Released, Send, Stop, Version
+from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
+
+_LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
+
+
+class SaveFinal:
+    """An action that tells the syncer to save the final model and then call :meth:`Rounds.saved`."""
+
+
+class Ending:
+    """Tracks the run's phase: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
+
+    def __init__(self, config: SyncerConfig, members: Members, phase: str) -> None:
+        self.phase = phase
+        self._config = config
+        self._members = members
+        self._finish_at: float | None = None  # when to stop the learners that are still training
+        self._uploader: int | None = None  # the first learner that held the final values
+        self._saved_at = 0.0  # when the final values were saved
+
+    def stop_stragglers(self, now: float) -> list[Send]:
+        """Stop any learners that are still training ``finish_wait_seconds`` after the first learner finished."""
+        if self._finish_at is None and any(member.finished for member in self._members.present):
+            self._finish_at = now + self._finish_wait_seconds()
+        actions: list[Send] = []
+        if self.phase != "training" or (self._finish_at is not None and now >= self._finish_at):
+            for member in self._members.values():
+                if member.linked and member.training and not member.finished and not member.stop_sent:
+                    member.stop_sent = True
+                    actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
+        return actions
+
+    def _finish_wait_seconds(self) -> float:
+        seconds = self._config.finish_wait_seconds
+        return max(seconds, IDLE_STEPS * self._members.pace_seconds) if isinstance(seconds, DefaultNumber) else seconds
+
+    def begins_to_drain(self, now: float) -> bool:
+        if self.phase != "training" or not self._all_finished(now):
+            return False
+        self.phase = "draining"
+        return True
+
+    def _all_finished(self, now: float) -> bool:
+        if not self._members or self._members.may_return(now):
+            return False
+        if all(member.left for member in self._members.values()):
+            return True
+        if self._finish_at is None:  # no learner has finished, so disconnected ones may still return
+            return False
+        if now >= self._finish_at:
+            return all(member.finished for member in self._members.present)
+        training = [member for member in self._members.values() if member.linked and member.training]
+        return bool(training) and all(member.finished for member in training)  # includes idle learners
+
+    def save(self) -> list[SaveFinal]:
+        if self.phase != "draining":
+            return []
+        self.phase = "saving"
+        return [SaveFinal()]
+
+    def saved(self, now: float) -> None:
+        if self.phase == "saving":
+            self.phase = "finished"
+            self._saved_at = now
+
+    def release(self, current: Sequence[Version], now: float) -> list[Send]:
+        """Once the final model is saved, notify each learner that has applied the final parameters that it may exit."""
+        actions: list[Send] = []
+        if self.phase != "finished":
+            return actions
+        for member in self._members.values():
+            versions = [held.version for held in member.fragments]
+            if member.linked and not member.released and versions == list(current):
+                member.released = True
+                member.released_at = now
+                if self._uploader is None:
+                    self._uploader = member.learner_id
+                actions.append(Send((member.learner_id,), Released(uploads=member.learner_id == self._uploader)))
+        return actions
+
+    def done(self, now: float) -> bool:
+        """Return whether the final model is saved and every learner has received it, left or timed out."""
+        if self.phase != "finished":
+            return False
+        timeout = self._config.link_timeout_seconds
+        return all(
+            member.left
+            or (member.released and now - member.released_at >= timeout)
+            or (not member.linked and now - member.absent_since >= timeout)  # its release may have been lost
+            or (member.hangs(now) and now >= self._waits_until(member))
+            for member in self._members.values()
+        )
+
+    def _waits_until(self, member: Member) -> float:
+        """Return the time at which to stop waiting for a learner that is connected but unresponsive."""
+        active_at = max(self._saved_at, member.linked_at, member.applied_at)
+        return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS, IDLE_STEPS * member.step_seconds)
+
+    def deadlines(self) -> list[float]:
+        """Return the times at which to stop stragglers, or to give up on unresponsive learners."""
+        if self.phase == "finished":
+            linked = [member for member in self._members.values() if member.linked and not member.released]
+            return [self._waits_until(member) for member in linked]
+        return [self._finish_at] if self._finish_at is not None and self.phase == "training" else []

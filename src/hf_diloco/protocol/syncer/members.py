@@ -1,0 +1,250 @@
+"""The syncer's state for each learner."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from hf_diloco._deprecated import renamed
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.messages import RoundId, Version
+from hf_diloco.protocol.pace import Average
+
+IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
+IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
+_SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing a "no step" note in the status
+RETIRED = -1  # in checkpoints, the id under which the learners that departed long ago are summed up
+_MIN_DEPARTED = 16  # departed learners that are kept individually
+_RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed
+_MAX_UNANSWERED_ASKS = 256  # early in a run, there is one in every step that an update spends in transit
+
+
+@dataclass
+class HeldFragment:
+    """The state that the syncer tracks for one learner's copy of a fragment."""
+
+    version: Version | None = None  # the last version applied; set through Member.hold
+    in_flight: Version | None = None  # sent but not yet acknowledged
+    is_full_in_flight: bool = False  # that transfer is the full fragment or several differences
+    reachable: bool = True  # the learner is connected to the syncer shard that owns the fragment
+    was_offered: bool = False  # the initial value was offered by digest
+    full_needed: bool = False  # the next publication must be the full value
+    asked_at: dict[RoundId, float] = field(default_factory=dict)  # the latest unanswered requests, oldest first
+    merged_update: str | None = None  # id of the learner's last merged update
+    merged_version: Version | None = None  # the version that it was merged into
+    num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
+    num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
+
+    @property
+    def awaits_merge(self) -> bool:
+        """Whether the learner has not yet applied the global update that includes its last contribution."""
+        return self.merged_version is not None and (self.version is None or self.version < self.merged_version)
+
+    def record_ask(self, round_id: RoundId, now: float) -> None:
+        """Record a request. Earlier ones are kept, because a distant learner's answer can arrive rounds later."""
+        self.asked_at[round_id] = now
+        if len(self.asked_at) > _MAX_UNANSWERED_ASKS:
+            del self.asked_at[next(iter(self.asked_at))]
+
+    def record_answer(self, round_id: RoundId) -> float | None:
+        """Return when this round's request was sent, if that is known, and forget it and the earlier ones."""
+        asked_at = self.asked_at.get(round_id)
+        if asked_at is not None:
+            self.asked_at = {later: at for later, at in self.asked_at.items() if later > round_id}
+        return asked_at
+
+    def needs(self, current: Version) -> bool:
+        """Return whether the ``current`` version of the fragment still has to be sent to the learner."""
+        return self.reachable and self.in_flight is None and (self.version != current or self.full_needed)
+
+    def accepts_difference(self, base: Version | None) -> bool:
+        """Return whether the learner can be sent a difference from version ``base`` instead of the full fragment."""
+        return base is not None and self.version == base and not self.full_needed
+
+
+@dataclass
+class Member:
+    """A learner that has joined the run."""
+
+    learner_id: int
+    incarnation: str
+    fragments: list[HeldFragment]
+    linked: bool = True
+    left: bool = False  # left permanently
+    linked_at: float = 0.0  # when it last connected
+    absent_since: float = 0.0  # when it last disconnected
+    absent_because: str = ""  # why it last disconnected
+    training: bool = False  # it was sent `Start`
+    stop_sent: bool = False
+    finished: bool = False  # waits for the final values
+    out_of_data: bool = False  # waits until data is available or the run has completed its epochs
+    released: bool = False
+    released_at: float = 0.0
+    global_step: int = 0
+    steps: int = 0
+    step_seconds: float = 1.0
+    progressed_at: float | None = None  # when it last reported a new inner step
+    to_merge: set[int] = field(default_factory=set)  # if it is leaving, the fragments that may have unmerged steps
+    leaving_at: float = math.inf  # when it announced that it is leaving
+    return_trip_seconds: Average = field(default_factory=Average)
+    answered_at: float = -math.inf  # when its last update arrived, for any round
+    applied_at: float = 0.0  # when it last acknowledged a global update
+    apply_lag_steps: int = 0  # see Hello
+    num_held: int = 0  # number of fragments of which it holds a version
+    tokens: int = 0  # trained in `steps`
+    is_leaving: bool = False  # it has sent `Leaving` on this connection
+
+    def hold(self, fragment_index: int, version: Version | None) -> None:
+        """Record which version of a fragment the learner has. ``None`` means that it has no usable version."""
+        held = self.fragments[fragment_index]
+        self.num_held += (version is not None) - (held.version is not None)
+        held.version = version
+
+    @property
+    def healed(self) -> bool:
+        """Whether the learner has received every fragment at least once."""
+        return self.num_held == len(self.fragments)
+
+    @property
+    def answer_seconds(self) -> float:
+        """How long the learner may take to answer a request: one step, and the time in transit."""
+        return self.step_seconds + self.return_trip_seconds.get(self.step_seconds)
+
+    def idle_at(self) -> float | None:
+        """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""
+        if self.finished or self.out_of_data or self.to_merge or self.progressed_at is None:
+            return None
+        return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
+
+    def present(self, now: float) -> bool:
+        if not (self.linked and self.healed and self.training) or self.released:
+            return False
+        if self.progressed_at is not None and now < self.progressed_at + IDLE_SECONDS:
+            return True  # the usual case, which is checked for every learner after every message
+        idle_at = self.idle_at()
+        return self.finished or self.out_of_data or bool(self.to_merge) or (idle_at is not None and now < idle_at)
+
+    def hangs(self, now: float) -> bool:
+        """Return whether the learner is connected but is not training, finishing or leaving."""
+        waits = self.finished or self.to_merge or self.released
+        return self.linked and not waits and not self.present(now)
+
+    def may_be_asked(self, fragment_index: int) -> bool:
+        """Return whether the learner is reachable and has applied the merge of its last update to this fragment."""
+        held = self.fragments[fragment_index]
+        return held.reachable and not held.awaits_merge
+
+    def state(self, now: float) -> str:
+        """Return the state to display: joining, training, idle, finished, absent or left."""
+        if self.left:
+            return "left"
+        if not self.linked:
+            return "absent"
+        if not (self.healed and self.training):
+            return "joining"
+        if self.finished:
+            return "finished"
+        idle_at = self.idle_at()
+        return "idle" if idle_at is not None and now >= idle_at else "training"
+
+    def note(self, now: float) -> str:
+        """Return why the learner is not taking part in merges, or an empty string if it is training."""
+        state = self.state(now)
+        if state == "joining":
+            missing = f"has {self.num_held} of {len(self.fragments)} fragments"
+            return "waiting for the run to start" if self.healed else missing
+        if state == "training" and self.out_of_data:
+            return "has no data left; waiting for the other learners"
+        if state in ("training", "idle") and self.progressed_at is not None:
+            seconds = now - self.progressed_at
+            is_long = seconds > max(_SILENT_SECONDS, _SILENT_STEPS * self.step_seconds)
+            return f"no step for {seconds:.0f} s (evaluating, saving, compiling or stuck)" if is_long else ""
+        if state == "finished" and now - self.applied_at > IDLE_SECONDS:
+            num_pending = sum(held.in_flight is not None or bool(held.asked_at) for held in self.fragments)
+            return f"waiting for its response on {num_pending} fragments" if num_pending else ""
+        return self.absent_because if state in ("absent", "left") else ""
+
+
+@renamed(look="refresh")
+class Members(dict[int, Member]):
+    """A mapping from learner id to ``Member`` for the run's learners, and those that departed most recently."""
+
+    def __init__(self, config: SyncerConfig) -> None:
+        super().__init__()
+        self._config = config
+        self._num_retired = 0  # of those that left permanently
+        self.present: list[Member] = []  # as of the last :meth:`refresh`
+        # the present learner with the K-th largest global step, or the slowest if fewer than K are present
+        self.pace_setter: Member | None = None
+
+    def refresh(self, now: float) -> None:
+        """Recompute ``present`` and ``pace_setter``, which are cached because a run may have hundreds of learners."""
+        self.present = [member for member in self.values() if member.present(now)]
+        training = [member for member in self.present if not member.out_of_data] or self.present
+        first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
+        self.pace_setter = first[-1] if first else None
+
+    def retire(self, now: float, in_rounds: Callable[[int], bool]) -> list[Member]:
+        """Remove and return the learners that departed longest ago, so that they do not slow down every merge.
+
+        A learner that ``in_rounds`` reports as part of an open round is kept. So are enough disconnected learners that
+        the quorum stays the same and the run does not end.
+        """
+        num_kept = max(_MIN_DEPARTED, self._config.min_quorum)
+        if len(self) <= num_kept:
+            return []
+        absent_before = now - max(_RETURN_SECONDS, self._config.link_timeout_seconds)
+        departed = [
+            member
+            for member in self.values()
+            if not member.linked and (member.left or not member.training or member.absent_since <= absent_before)
+        ]
+        departed.sort(key=lambda member: (not member.left, member.absent_since))
+        retired = [member for member in departed[:-num_kept] if not in_rounds(member.learner_id)]
+        for member in retired:
+            del self[member.learner_id]
+        self._num_retired += sum(member.left for member in retired)
+        return retired
+
+    def quorum(self) -> int:
+        """Return the minimum number of learners required for a merge.
+
+        This is ``min_quorum``, capped at the number of learners that can still contribute. Learners that are idle,
+        disconnected or yet to join are included in that number, but those that have finished or left are not.
+        """
+        if self._config.min_quorum == 1:
+            return 1
+        num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
+        num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done
+        return max(min(self._config.min_quorum, num_others), 1)
+
+    @property
+    def pace_seconds(self) -> float:
+        return self.pace_setter.step_seconds if self.pace_setter else 1.0
+
+    def may_return(self, now: float) -> set[int]:
+        """Return the ids of recently disconnected learners whose reconnection timeout has not expired yet."""
+        timeout = self._config.link_timeout_seconds
+        return {
+            member.learner_id
+            for member in self.values()
+            if not member.linked and not member.left and member.training and now < member.absent_since + timeout
+        }
+
+    def linked(self, learner_ids: set[int]) -> set[int]:
+        return {learner_id for learner_id in learner_ids if self[learner_id].linked}
+
+    def deadlines(self) -> list[float]:
+        """Return the times at which a learner becomes idle or times out."""
+        deadlines = []
+        timeout = self._config.link_timeout_seconds
+        for member in self.values():
+            if (idle_at := member.idle_at()) is not None and member.linked:
+                deadlines.append(idle_at)
+            if not member.linked and not member.left:
+                deadlines.append(member.absent_since + timeout)
+            if member.released and not member.left:
+                deadlines.append(member.released_at + timeout)
+        return deadlines

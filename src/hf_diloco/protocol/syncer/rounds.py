@@ -1,0 +1,523 @@
+"""Syncer-side protocol state machine (Algorithm 2 of the paper).
+
+``Rounds`` takes messages and returns actions. It does no I/O, never blocks and takes the time as an argument, so real
+runs, simulations and tests use the same code. Its learner-side counterpart is ``core.progress.LearnerState``.
+
+After every input, ``_settle`` recomputes all pending work from the current state, so that reordered or lost messages
+cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from hf_diloco._deprecated import moved_attributes
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.messages import RoundId, Send, Version
+from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.ending import Ending, SaveFinal
+from hf_diloco.protocol.syncer.flow import Flow
+from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
+from hf_diloco.protocol.syncer.open_rounds import (
+    AcceptUpdate,
+    DiscardRound,
+    DueFragments,
+    MergeRound,
+    OpenRound,
+    OpenRounds,
+    RejectUpdate,
+)
+from hf_diloco.protocol.syncer.shares import WorkShares
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recovered:
+    """The last published state of a run, from which a restarted syncer resumes."""
+
+    held: Sequence[Version]  # version of each fragment, from an earlier incarnation
+    merged: Sequence[Mapping[int, str]]  # per fragment, the id of each learner's last merged update
+    known_learners: Collection[int]  # learners that joined and have not left permanently
+    gone_learners: Collection[int]  # learners that left permanently
+    started: bool  # training had started
+    ended: bool = False  # the run had finished, so nothing is left to merge
+
+
+@dataclass(frozen=True)
+class RetireLearner:
+    """An action that tells the syncer that a departed learner is no longer tracked individually."""
+
+    learner_id: int
+
+
+Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal | RetireLearner
+
+
+class Rounds:
+    """Schedules merge rounds and tracks each learner's fragment versions.
+
+    Args:
+        config: Run settings. ``num_fragments`` must be the number of fragments in the model's layout.
+        incarnation: Sequence number of this syncer process, which is included in versions and round ids.
+        recovered: State to resume from. Its versions are published again under ``incarnation``. If ``None``, the run
+            is new and the first learner supplies the initial parameters.
+        now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
+        remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
+    """
+
+    def __init__(
+        self,
+        config: SyncerConfig,
+        *,
+        incarnation: int = 1,
+        recovered: Recovered | None = None,
+        now: float = 0.0,
+        remote_fragments: Collection[int] = (),
+    ) -> None:
+        self._remote_fragments = remote_fragments
+        self.config = config
+        self.incarnation = incarnation
+        self.started = recovered.started if recovered else False
+        self.members = Members(config)
+        held = recovered.held if recovered else [Version(incarnation, 0)] * config.num_fragments
+        self.current = [Version(incarnation, version.outer_step) for version in held]
+        self.outer_step = max(version.outer_step for version in held)  # the clock is never ahead of the values
+        self._previous: list[Version | None] = list(held) if recovered else [None] * config.num_fragments
+        self._merged_before = [dict(merged) for merged in recovered.merged] if recovered else [{} for _ in held]
+        # Updates from before the restart that these versions do not include will never be merged.
+        closed = [RoundId(incarnation, 0) if recovered else None] * config.num_fragments
+        self._pace = Pace(config)
+        self._flow = Flow(config, self.members)
+        self._shares = WorkShares(config, self.members, held)
+        self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, self._flow, closed, self._shares)
+        self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
+        self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
+        self._due = DueFragments(config)
+        self._ending = Ending(config, self.members, "draining" if recovered and recovered.ended else "training")
+        self.has_values = recovered is not None
+        for learner_id in set(recovered.known_learners) - {RETIRED} if recovered else ():
+            member = self._new_member(learner_id, "")
+            member.linked = False
+            member.training = True
+            member.absent_since = now
+            member.absent_because = "has not reconnected since the run resumed"
+        for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
+            member = self._new_member(learner_id, "")
+            member.linked = False
+            member.left = True
+        self._supplier: int | None = None
+        self._first_healed_at: float | None = None
+        self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
+        self.wake_at: float | None = None  # the next time at which to call `tick`
+        self._actions: list[Action] = []
+
+    # Inputs and queries
+
+    def handle(self, learner_id: int, message: ms.Message, now: float) -> list[Action]:
+        """Process one message from a learner.
+
+        Args:
+            learner_id: The sender.
+            message: The message. Pass ``Hello`` only for an admitted learner, ``Goodbye(for_good=False)`` for a lost
+                connection, and an ``Update`` with zero steps for a payload that must not be merged.
+            now: Seconds on a monotonic clock.
+
+        Returns:
+            The actions to perform, in order.
+        """
+        if isinstance(message, ms.Hello):
+            self._join(learner_id, message, now)
+        elif (member := self.members.get(learner_id)) is not None:
+            self._dispatch(member, message, now)
+        return self._settle(now)
+
+    def merged(self, round_id: RoundId, now: float) -> list[Action]:
+        """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
+        if (round := self.open_rounds.take_merged(round_id)) is not None:
+            self._take_version(round, now)
+        return self._settle(now)
+
+    def saved(self, now: float) -> list[Action]:
+        """Record that the initial or final parameters are on disk, and return the next actions."""
+        self.has_values = True
+        self._supplier = None
+        self._ending.saved(now)
+        return self._settle(now)
+
+    def eviction(self, learner_id: int, reason: str) -> ms.Goodbye | None:
+        """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
+        member = self.members.get(learner_id)
+        # A run ends when its last learner leaves permanently. After an eviction, it waits for a replacement instead.
+        is_permanent = any(not other.left and other is not member for other in self.members.values())
+        if member is None or member.left or not (member.linked or is_permanent):
+            return None
+        return ms.Goodbye(reason=f"evicted: {reason}", for_good=is_permanent)
+
+    def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
+        """Record that a learner connected to or disconnected from the shard that owns these fragments."""
+        if (member := self.members.get(learner_id)) is not None:
+            self._reconnect(member, fragment_indices, is_up)
+        return self._settle(now)
+
+    def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
+        """Handle a shard failure by cancelling the rounds of its fragments. Learners keep their progress."""
+        for fragment_index in fragment_indices:
+            self._actions += self.open_rounds.cancel(fragment_index, self._due)
+        for member in self.members.values():
+            self._reconnect(member, fragment_indices, False)
+            if member.to_merge:  # a leaving learner's answers may have been in the cancelled rounds
+                member.to_merge.update(fragment_indices)
+        return self._settle(now)
+
+    def _reconnect(self, member: Member, fragment_indices: Sequence[int], is_up: bool) -> None:
+        for fragment_index in fragment_indices:
+            member.fragments[fragment_index].reachable = is_up
+            member.fragments[fragment_index].in_flight = None
+        self.open_rounds.forget_asks(member.learner_id, fragment_indices)
+        self._to_publish.update(fragment_indices)
+
+    def tick(self, now: float) -> list[Action]:
+        """Return the actions that are due at time ``now``. Should be called when ``wake_at`` is reached."""
+        return self._settle(now)
+
+    @property
+    def phase(self) -> str:
+        """The current phase of the run: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
+        return self._ending.phase
+
+    def present(self, now: float) -> list[Member]:
+        """Return the learners that can take part in a round."""
+        return [member for member in self.members.values() if member.present(now)]
+
+    @property
+    def effective_sync_every(self) -> float:
+        """The measured merge interval in steps. It is below H early in a run and above H on a slow network."""
+        steps = self._merged_at[-1] - self._merged_at[0] if self._merged_at else 0
+        if steps < self.config.sync_every:  # too few steps to measure, or merges are catching up
+            return self._due.interval
+        return steps * len(self.current) / (len(self._merged_at) - 1)
+
+    def done(self, now: float) -> bool:
+        """Return whether the final model is saved and every learner has received it, left or timed out."""
+        return self._ending.done(now)
+
+    # Message handlers
+
+    def _dispatch(self, member: Member, message: ms.Message, now: float) -> None:
+        if isinstance(message, ms.Update | ms.Applied | ms.NeedFull):
+            self._dispatch_for_fragment(member, message, now)
+            return
+        match message:
+            case ms.Supplied():
+                self._on_supplied(message)
+            case ms.Progress():
+                self._on_progress(member, message, now)
+            case ms.DataRequest():
+                member.out_of_data = message.is_waiting
+                if message.is_waiting and not message.is_settled and not member.to_merge:
+                    self._on_leaving(member, now)  # the clock may not advance, so its merges would never fall due
+            case ms.Leaving():
+                member.is_leaving = True
+                self._on_leaving(member, now)
+            case ms.Goodbye():
+                self._on_goodbye(member, message, now)
+
+    def _dispatch_for_fragment(self, member: Member, message: ms.Update | ms.Applied | ms.NeedFull, now: float) -> None:
+        index = message.fragment_index
+        if not 0 <= index < len(self.current):
+            return
+        match message:
+            case ms.Update():
+                self._on_update(member, message, now)
+            case ms.Applied():
+                self._on_applied(member, message, now)
+            case ms.NeedFull():
+                self._on_need_full(member, message)
+        if member.fragments[index].needs(self.current[index]):  # publishing looks at every learner
+            self._to_publish.add(index)
+
+    def _join(self, learner_id: int, hello: ms.Hello, now: float) -> None:
+        member = self.members.get(learner_id)
+        if member is None or member.incarnation != hello.incarnation or member.left:
+            member = self._new_member(learner_id, hello.incarnation)
+        if len(hello.held) == len(self.current):
+            for fragment_index, version in enumerate(hello.held):
+                member.hold(fragment_index, version if version.incarnation > 0 else None)
+        for fragment_index, held in enumerate(member.fragments):
+            held.in_flight = None
+            held.reachable = fragment_index not in self._remote_fragments
+        self._to_publish.update(range(len(self.current)))
+        self.open_rounds.forget_asks(learner_id)
+        if self._supplier == learner_id:
+            self._supplier = None  # its partial upload was discarded when the previous connection dropped
+        member.linked = True
+        member.stop_sent = False
+        member.released = False
+        member.linked_at = now
+        member.apply_lag_steps = hello.apply_lag_steps
+        self._flow.set_model(shape for _, shape in hello.shapes)
+        member.is_leaving = False
+        member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
+        member.global_step = max(member.global_step, hello.global_step)
+        self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
+        if member.training:
+            self._start(member)
+
+    def _new_member(self, learner_id: int, incarnation: str) -> Member:
+        fragments = [HeldFragment() for _ in self.current]
+        for held, current, merged in zip(fragments, self.current, self._merged_before, strict=True):
+            if learner_id in merged:
+                held.merged_update = merged[learner_id]
+                held.merged_version = current
+        member = self.members[learner_id] = Member(learner_id, incarnation, fragments)
+        return member
+
+    def _on_leaving(self, member: Member, now: float) -> None:
+        if member.linked:
+            member.to_merge = set(range(len(self.current)))
+            member.leaving_at = now
+
+    def _on_goodbye(self, member: Member, message: ms.Goodbye, now: float) -> None:
+        if member.linked:
+            member.absent_since = now
+            member.absent_because = message.reason
+        member.linked = False
+        member.left = member.left or message.for_good
+        self.open_rounds.forget_asks(member.learner_id)
+        if self._supplier == member.learner_id:
+            self._supplier = None
+
+    def _on_supplied(self, message: ms.Supplied) -> None:
+        if not self.has_values:  # the values only count once they are saved
+            first = Version(self.incarnation, message.global_step)
+            self.outer_step = max(self.outer_step, message.global_step)
+            self.current = [max(version, first) for version in self.current]
+
+    def _on_progress(self, member: Member, message: ms.Progress, now: float) -> None:
+        if not member.linked:
+            return
+        member.global_step = max(member.global_step, message.global_step)
+        if message.step_seconds > 0:
+            member.step_seconds = message.step_seconds
+        if message.steps > member.steps:
+            member.steps = message.steps
+            member.tokens = message.tokens
+            member.progressed_at = now
+        member.finished = member.finished or message.finished
+
+    def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
+        held = member.fragments[update.fragment_index]
+        learner_id = member.learner_id
+        if held.merged_update == update.update_id:
+            return  # a duplicate of a merged update; the publication acknowledges it
+        member.answered_at = now
+        # Late answers are measured too, or a distant learner would always be late.
+        if (asked_at := held.record_answer(update.round)) is not None:
+            member.return_trip_seconds.add(now - asked_at - update.held_seconds)
+        round = self.open_rounds.get(update.fragment_index)
+        if round is not None and round.id == update.round and learner_id in round.answered:
+            # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
+            return
+        if round is None or round.id != update.round or not round.collecting:
+            trip_seconds = member.return_trip_seconds.get()
+            reason = (
+                f"arrived too late: {update.held_seconds:.1f} s until its step ended, {trip_seconds:.1f} s in transit"
+            )
+            self._reject(learner_id, update, reason)
+            return
+        if learner_id not in round.asked_at:
+            self._reject(learner_id, update, "was not requested")
+            return
+        round.answered.add(learner_id)
+        if round.asked_at[learner_id] >= member.leaving_at:  # the answer to an earlier request may lack the last step
+            member.to_merge.discard(update.fragment_index)
+        if update.steps == 0 or update.tokens == 0:
+            return
+        stale = update.anchor != self.current[update.fragment_index]
+        if self.config.on_arrival == "overwrite" and stale and update.anchor != self._previous[update.fragment_index]:
+            self._reject(learner_id, update, "is based on outdated parameters")
+            held.full_needed = True
+            return
+        round.updates[learner_id] = update
+        self._actions.append(AcceptUpdate(stale))
+
+    def _reject(self, learner_id: int, update: ms.Update, reason: str) -> None:
+        closed = ms.RoundClosed(round=update.round, fragment_index=update.fragment_index)
+        self._actions += [RejectUpdate(learner_id, reason), Send((learner_id,), closed)]
+
+    def _on_applied(self, member: Member, message: ms.Applied, now: float) -> None:
+        held = member.fragments[message.fragment_index]
+        if held.in_flight == message.version:
+            held.in_flight = None
+            member.hold(message.fragment_index, message.version)
+            member.applied_at = now
+            if not message.keeps_local:
+                held.num_tokens_applied = held.num_tokens_in_flight  # later merges are not in this version
+            if message.version == self.current[message.fragment_index] and member.progressed_at is not None:
+                self._pace.sync_seconds.add(now - self._closed_at[message.fragment_index])
+
+    def _on_need_full(self, member: Member, message: ms.NeedFull) -> None:
+        member.fragments[message.fragment_index].in_flight = None
+        member.hold(message.fragment_index, message.held)
+
+    # Derived actions
+
+    def _settle(self, now: float) -> list[Action]:
+        self._retire(now)
+        self._request_values()
+        self._open_start_gate(now)
+        self.members.refresh(now)
+        self._advance_clock()
+        self._finish(now)
+        self._actions += self.open_rounds.close(now)
+        if self.phase in ("training", "draining"):
+            self.open_rounds.open_due(self._due, self.current, now, final=self.phase == "draining")
+        if not self._due and not self.open_rounds:
+            self._actions += self._ending.save()
+        self._actions += self.open_rounds.ask(self.current, now)
+        self._publish()
+        self._actions += self._ending.release(self.current, now)
+        self.wake_at = self._next_deadline(now)
+        actions = self._actions
+        self._actions = []
+        return actions
+
+    def _retire(self, now: float) -> None:
+        for member in self.members.retire(now, self.open_rounds.involve):
+            for held, merged in zip(member.fragments, self._merged_before, strict=True):
+                if held.awaits_merge and held.merged_update and not member.left:
+                    merged[member.learner_id] = held.merged_update  # if it does return, it must not send this again
+                else:
+                    merged.pop(member.learner_id, None)
+            self._actions.append(RetireLearner(member.learner_id))
+
+    def _take_version(self, round: OpenRound, now: float) -> None:
+        fragment_index = round.fragment_index
+        previous = self.current[round.fragment_index]
+        self._previous[fragment_index] = previous
+        self.current[fragment_index] = Version(self.incarnation, round.outer_step)
+        self._to_publish.add(fragment_index)
+        self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
+        for learner_id, update_id in round.participants:
+            held = self.members[learner_id].fragments[fragment_index]
+            held.merged_update = update_id
+            held.merged_version = self.current[fragment_index]
+        self._shares.num_tokens[fragment_index] += sum(update.tokens for update in round.updates.values())
+        self._pace.round_seconds.add(now - round.opened_at)
+        if self.phase == "training" and not any(member.finished for member in self.members.values()):
+            self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
+
+    def _request_values(self) -> None:
+        if self.has_values or self._supplier is not None:
+            return
+        linked = [member.learner_id for member in self.members.values() if member.linked]
+        if linked:
+            self._supplier = min(linked)
+            self._actions.append(Send((self._supplier,), ms.SendValues()))
+
+    def _open_start_gate(self, now: float) -> None:
+        if self.started and all(member.training for member in self.members.values()):
+            return
+        healed = [member for member in self.members.values() if member.linked and member.healed]
+        if healed and self._first_healed_at is None:
+            self._first_healed_at = now
+        if not self.started and self._first_healed_at is not None and healed:
+            late = now >= self._first_healed_at + self.config.start_timeout_seconds
+            self.started = len(healed) >= self.config.expected_learners or late
+        if self.started and self.phase == "training":
+            for member in healed:
+                if not member.training:
+                    member.training = True
+                    self._start(member)
+
+    def _start(self, member: Member) -> None:
+        self._actions.append(Send((member.learner_id,), ms.Start(outer_step=self.outer_step)))
+
+    def waits_for(self, now: float) -> dict[str, float | None]:
+        """Return the required and current learner counts if the run is waiting for learners, or an empty dict."""
+        if self.started:
+            quorum = self.members.quorum()
+            num_training = sum(member.state(now) == "training" for member in self.members.values())
+            waits = (
+                self.phase == "training" and num_training < quorum > 1
+            )  # waiting for a quorum of one is not reported
+            return {"learners_needed": quorum, "learners_here": num_training} if waits else {}
+        opens_at = None if self._first_healed_at is None else self._first_healed_at + self.config.start_timeout_seconds
+        return {
+            "learners_needed": self.config.expected_learners,
+            "learners_here": sum(member.linked and member.healed for member in self.members.values()),
+            "starts_in_seconds": None if opens_at is None else max(opens_at - now, 0.0),
+        }
+
+    def _advance_clock(self) -> None:
+        pace_setter = self.members.pace_setter
+        if len(self.members.present) < self.members.quorum():
+            self._merged_at.clear()  # merges are delayed by missing learners, not by the network
+        if pace_setter is None or self.phase != "training":
+            return
+        self._due.advance(self.outer_step, pace_setter.global_step)
+        self.outer_step = max(self.outer_step, pace_setter.global_step)
+        self._due.expedite(self.members.present, self.open_rounds, self.outer_step)
+
+    def _finish(self, now: float) -> None:
+        self._actions += self._ending.stop_stragglers(now)
+        if self.started and self._ending.begins_to_drain(now):
+            # With a quorum above 1, the clock has followed a slower learner than the one that finished the run.
+            finished_steps = [member.global_step for member in self.members.values() if member.finished]
+            self.outer_step = max([self.outer_step, *finished_steps]) + 1
+            self._due.all_at(self.outer_step)
+
+    def _publish(self) -> None:
+        # Skip fragments that are being merged: their value may already have been replaced by the next version.
+        fragments = sorted(self._to_publish - self.open_rounds.merging())
+        if not self.has_values or not fragments:
+            return
+        self._to_publish.difference_update(fragments)
+        recipients: dict[tuple[int, Version | None, bool], list[int]] = {}
+        for member in self.members.values():
+            outdated = [index for index in fragments if member.fragments[index].needs(self.current[index])]
+            if not member.linked or not outdated:
+                continue
+            selected = self._flow.select(member, outdated, self._previous)
+            self._to_publish.update(set(outdated).difference(selected))
+            for index in selected:
+                held = member.fragments[index]
+                previous = self._previous[index]
+                # The shard sends the full fragment instead if it no longer has all differences since `base`.
+                base = None if previous is None or held.full_needed else held.version
+                is_offer = previous is None and not held.was_offered
+                recipients.setdefault((index, base, is_offer), []).append(member.learner_id)
+                held.in_flight = self.current[index]
+                held.num_tokens_in_flight = self._shares.num_tokens[index]
+                held.is_full_in_flight = not held.accepts_difference(previous)
+                held.was_offered = True
+                held.full_needed = False
+        for (index, base, is_offer), learner_ids in sorted(recipients.items(), key=lambda item: item[0][0]):
+            self._publish_to(tuple(learner_ids), index, base, is_offer=is_offer)
+
+    def _publish_to(
+        self, learner_ids: tuple[int, ...], fragment_index: int, base: Version | None, *, is_offer: bool
+    ) -> None:
+        merged = ((learner_id, self.members[learner_id].fragments[fragment_index]) for learner_id in learner_ids)
+        publication = ms.Publication(
+            fragment_index=fragment_index,
+            version=self.current[fragment_index],
+            base=base,
+            is_offer=is_offer,
+            merged_updates=tuple((learner_id, held.merged_update) for learner_id, held in merged if held.merged_update),
+            closed_round=self.open_rounds.last_closed[fragment_index],
+        )
+        self._actions.append(Send(learner_ids, publication))
+
+    def _next_deadline(self, now: float) -> float | None:
+        deadlines = self.open_rounds.deadlines() + self._ending.deadlines() + self.members.deadlines()
+        if not self.started and self._first_healed_at is not None:
+            deadlines.append(self._first_healed_at + self.config.start_timeout_seconds)
+        return min((deadline for deadline in deadlines if deadline > now), default=None)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -1,0 +1,94 @@
+"""Decides how much a merge counts: by its share of all the work that was done in the same time.
+
+Learners that are in touch apply each other's progress, so their updates are increments of one model. The outer step
+takes its coefficients from all working learners, and a round that holds only some of them takes a part of that step.
+
+A learner that has trained for long without a global update has *diverged*: it has learned by itself much of what the
+others have learned, and adding both would overshoot. It keeps its parameters (see local_fragment.py), and the global
+model moves toward them by the learner's share of the tokens since the two parted.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.messages import Shares, Update, Version
+from hf_diloco.protocol.syncer.members import Member, Members
+
+
+class WorkShares:
+    """Counts the tokens that are merged into each fragment, and computes the :class:`Shares` of each merge.
+
+    ``initial`` holds the version of each fragment at which this syncer process began to count.
+    """
+
+    def __init__(self, config: SyncerConfig, members: Members, initial: Sequence[Version]) -> None:
+        self.num_tokens = [0] * len(initial)  # merged by this syncer process
+        self._config = config
+        self._members = members
+        self._initial = list(initial)
+
+    def of_merge(self, updates: Mapping[int, Update], now: float) -> Shares | None:
+        """Return the shares of a merge, given its updates by learner. ``None`` selects the paper's rule."""
+        if self._config.on_arrival == "overwrite":
+            return None
+        increments = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is None}
+        diverged_share = self._diverged_share(updates)
+        if not increments:
+            return Shares(len(updates), 0.0, diverged_share)
+        rates = self._token_rates(updates, now)
+        share = _share_of_step(increments, rates)
+        # RDA keeps the length of one update. Parts that are mostly independent add up to it by their squares.
+        step_scale = share if self._config.merge == "average" else math.sqrt(share)
+        return Shares(len(rates), step_scale * (1 - diverged_share), diverged_share)
+
+    def _token_rates(self, updates: Mapping[int, Update], now: float) -> dict[int, float]:
+        """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
+        rates = {
+            member.learner_id: member.tokens / member.steps / member.step_seconds
+            for member in self._members.present
+            if member.steps and not member.out_of_data and member.learner_id not in updates
+        }
+        for learner_id, update in updates.items():
+            if update.diverged_at is None:
+                rates[learner_id] = update.tokens / update.steps / self._members[learner_id].step_seconds
+        # After a restart of the syncer, the learners that have yet to reconnect have been training too.
+        unheard = [
+            learner_id for learner_id in self._members.may_return(now) if not self._members[learner_id].incarnation
+        ]
+        return dict.fromkeys(unheard, statistics.fmean(rates.values())) | rates
+
+    def _diverged_share(self, updates: Mapping[int, Update]) -> float:
+        diverged = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is not None}
+        if not diverged:
+            return 0.0
+        missed = max(self._tokens_missed(self._members[learner_id], update) for learner_id, update in diverged.items())
+        total = missed + sum(update.tokens for update in updates.values())
+        return sum(update.tokens for update in diverged.values()) / total
+
+    def _tokens_missed(self, member: Member, update: Update) -> float:
+        """Return the number of tokens that were merged into a fragment since a learner diverged from it."""
+        assert update.diverged_at is not None
+        index = update.fragment_index
+        counted = self.num_tokens[index] - member.fragments[index].num_tokens_applied
+        # For the time before this syncer process, assume that each other learner trained as fast as this one.
+        num_uncounted_steps = max(self._initial[index].outer_step - update.diverged_at, 0)
+        others = [other for other in self._members.values() if other is not member]
+        # If all of them have left, one must still have trained those steps.
+        num_others = sum(not other.left for other in others) or min(len(others), 1)
+        return counted + num_uncounted_steps * num_others * update.tokens / update.steps
+
+
+def _share_of_step(increments: Mapping[int, Update], rates: Mapping[int, float]) -> float:
+    """Return the part of an outer step that these updates have earned, given every working learner's token rate.
+
+    Each inner step earns its learner's share of the total rate. The merged update is about as long as their mean
+    by tokens, in which a late one would otherwise count twice: by its length and by its weight.
+    """
+    earned_steps = math.fsum(rates[learner_id] * update.steps for learner_id, update in increments.items())
+    num_tokens = sum(update.tokens for update in increments.values())
+    mean_steps = sum(update.tokens * update.steps for update in increments.values()) / num_tokens
+    return min(earned_steps / (math.fsum(rates.values()) * mean_steps), 1.0)

@@ -1,0 +1,319 @@
+"""Defines the event types of the event tape. Each event is stored as one JSON line, with its fields as the keys.
+
+Readers ignore unknown event types and keys. New fields must have a default so that older tapes remain readable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType, field
+
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.quarantine import Skipped
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.protocol.messages import DataReport, RoundId, Version
+
+TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
+Line = Mapping[str, Any]  # an event as plain JSON values
+
+
+class Event(Struct, kw_only=True, tag_field="kind"):
+    """Base class of all events. Events of an unknown type are parsed as instances of this class."""
+
+    seconds: float = 0.0  # since the start of the tape; set when the event is written
+
+
+class Start(Event, kw_only=True, tag="start"):
+    """Records the start of a syncer process."""
+
+    format: int = TAPE_FORMAT
+    time: float = 0.0  # wall clock; 0 in a simulation
+    incarnation: int = 1  # counts the syncer processes of the run
+    address: str = ""
+    config: dict[str, Any] = field(default_factory=dict)
+
+
+class Layout(Event, kw_only=True, tag="layout"):
+    """Records the model layout reported by the first learner."""
+
+    fingerprint: str = ""
+    num_fragments: int
+    total_steps: int | None = None
+    num_shards: int | None = None
+    num_parameters: int = 0
+    shapes: dict[str, tuple[int, ...]] | UnsetType | None = UNSET  # None: simulated; unset: not recorded
+
+
+class Values(Event, kw_only=True, tag="values"):
+    """Records that the syncer received the initial parameters."""
+
+    learner_id: int = 0
+    digests: list[str] = field(default_factory=list)  # per fragment
+
+
+class Join(Event, kw_only=True, tag="join"):
+    """Records that a learner connected."""
+
+    learner_id: int
+    incarnation: str  # identifies the learner process; unchanged by a reconnect
+    host: str = ""
+    tokens_lost: int = 0  # lost when its previous process exited
+    held: list[list[int]] = field(default_factory=list)  # per fragment: version (two numbers) and inner step
+
+
+class Begin(Event, kw_only=True, tag="begin"):
+    """Records that the syncer told learners to start training."""
+
+    learner_ids: list[int]
+    outer_step: int
+
+
+class Participant(Struct, kw_only=True):
+    """Describes one learner's contribution to a merge."""
+
+    learner_id: int
+    update_id: str  # "<learner incarnation>/<round>"
+    steps: int
+    tokens: int
+    at_step: int = 0  # inner steps of the process when it made the update
+    anchor: Version = Version(0, 0)  # the version that the update is relative to
+    tokens_trained: int = 0  # total of the process
+    loss: float | None = None
+    weight: float = 0.0
+    norm: float = 0.0
+    diverged_at: int | None = None  # see `messages.Update`
+
+    @property
+    def incarnation(self) -> str:
+        """The ID of the learner process that sent the update."""
+        return self.update_id.partition("/")[0]
+
+
+class Round(Event, kw_only=True, tag="round"):
+    """Records the merge of one fragment."""
+
+    round: RoundId
+    fragment_index: int
+    version: Version
+    digest: str
+    participants: list[Participant]  # in summation order
+    num_asked: int = 0
+    bytes_received: int = 0
+    bytes_published: int = 0
+    journal: tuple[str, int] | None = None  # file name and offset of the published difference
+    quorum_seconds: float = 0.0
+    grace_seconds: float = 0.0
+    merge_seconds: float = 0.0
+    journal_seconds: float = 0.0
+    update_seconds: float = 0.0  # spent on checking and adding the updates
+    arithmetic: str | None = None  # the merge implementation, which a replay must match; None before release 0.3.0
+    shares: ms.Shares | None = None  # None for the paper's rule, which all merges followed before release 0.5.0
+
+
+class Applied(Event, kw_only=True, tag="applied"):
+    """Records that a learner applied a merged fragment to its model."""
+
+    learner_id: int
+    fragment_index: int
+    version: Version
+    digest: str = ""
+    at_step: int = 0
+    keeps_local: bool = False  # see `messages.Applied`
+
+    @classmethod
+    def from_message(cls, learner_id: int, message: ms.Applied) -> Applied:
+        index, version, digest = message.fragment_index, message.version, message.digest
+        return cls(
+            learner_id=learner_id,
+            fragment_index=index,
+            version=version,
+            digest=digest,
+            at_step=message.at_step,
+            keeps_local=message.keeps_local,
+        )
+
+
+class DataJoin(Event, kw_only=True, tag="data_join"):
+    """Records that a learner joined with data distribution enabled."""
+
+    learner_id: int
+    incarnation: str
+    spec: DataSpec
+    plan: DataPlan
+    bookmark: str = ""  # that the dataset starts from
+
+
+class Data(Event, kw_only=True, tag="data"):
+    """Records the examples that a learner trained on or that were newly assigned to it."""
+
+    learner_id: int
+    report: DataReport
+
+
+class Quarantined(Event, kw_only=True, tag="quarantined"):
+    """Records that bad data is skipped."""
+
+    item: Skipped
+
+
+class Leave(Event, kw_only=True, tag="leave"):
+    """Records that a learner disconnected."""
+
+    learner_id: int
+    reason: str = ""
+    for_good: bool = False  # it is not expected to rejoin
+    preempted: bool | UnsetType = UNSET  # it shut down gracefully after a signal
+
+    def __post_init__(self) -> None:
+        if self.preempted is UNSET:  # tapes of earlier releases record this only in the reason
+            self.preempted = self.reason.startswith("told to stop")
+
+
+class Evaluation(Event, kw_only=True, tag="evaluation"):
+    """Records the result of evaluating the global model."""
+
+    learner_id: int
+    outer_step: int
+    loss: float
+    score: float  # selects the best evaluation; lower is better
+
+
+class Late(Event, kw_only=True, tag="late"):
+    """Records that an update arrived too late to be merged. The learner's next update includes its changes."""
+
+    learner_id: int
+    reason: str = ""
+
+
+class Refusal(Event, kw_only=True, tag="refusal"):
+    """Records that the syncer rejected a learner or an update, or that a learner rejected a merged fragment."""
+
+    learner_id: int
+    reason: str
+    update_id: str | UnsetType = UNSET  # set for a rejected update
+    start_over: bool | UnsetType = UNSET
+    fragment_index: int | UnsetType = UNSET  # set for a rejected fragment
+
+    @property
+    def rejects_update(self) -> bool:
+        """Whether this event records the rejection of a single update."""
+        return self.update_id is not UNSET
+
+    @property
+    def rejects_learner(self) -> bool:
+        """Whether this event records the rejection of a learner."""
+        return self.update_id is UNSET and self.fragment_index is UNSET
+
+
+class Reset(Event, kw_only=True, tag="reset"):
+    """Records that a learner replaced its parameters with the global ones, as a ``Refusal`` told it to."""
+
+    learner_id: int
+    at_step: int
+
+
+class Warned(Event, kw_only=True, tag="warning"):
+    """Records a warning for the user."""
+
+    learner_ids: list[int] = field(default_factory=list)
+    text: str
+    lost_shard: int | UnsetType = UNSET  # set if this syncer shard disconnected
+
+
+class Checkpoint(Event, kw_only=True, tag="checkpoint"):
+    """Records that the syncer saved a checkpoint."""
+
+    path: str  # relative to the run directory
+    coverage: tuple[Coverage, ...] = ()  # per dataset; empty if not tracked
+
+
+class RecoveredFragment(Struct, kw_only=True):
+    """The version to which a fragment was restored after a syncer restart."""
+
+    adopted: Version
+    digest: str = ""
+    checkpoint: Version = Version(0, 0)  # its version before the journal was replayed
+
+
+class Recovered(Event, kw_only=True, tag="recovered"):
+    """Records that a restarted syncer restored the global parameters."""
+
+    incarnation: int
+    outer_step: int
+    fragments: list[RecoveredFragment]
+    merges: int = 0  # replayed on top of the checkpoint
+    merges_lost: int = 0
+    tokens_lost: float = 0.0  # in those merges
+    lost_until: int = 0  # the step of the newest merge that this or an earlier recovery has lost
+    ancestry: Ancestry | None = None  # None before release 0.5.0
+
+
+class ShardRestored(Event, kw_only=True, tag="shard"):
+    """Records that a syncer shard connected to a running coordinator and restored its fragments."""
+
+    shard_index: int
+    checkpoint: list[tuple[int, Version]]  # each fragment and its version before the journal was replayed
+
+
+class Finish(Event, kw_only=True, tag="finish"):
+    """Records a clean shutdown of the syncer."""
+
+    merges: int = 0
+    stopped: bool  # before the end of the run
+    coverage: tuple[Coverage, ...] = ()  # per dataset; empty if not tracked
+
+
+class Extended(Event, kw_only=True, tag="extended"):
+    """Records that a finished run was extended."""
+
+    total_steps: int | None = None  # an estimate in a run by epochs
+    num_epochs: float | None = None
+
+
+class Fault(Event, kw_only=True, tag="fault"):
+    """Records a fault injected by ``hf-diloco chaos``. Stored in ``faults.jsonl``, next to the tape."""
+
+    time: float = 0.0  # wall clock
+    learner_id: int | None  # None: not limited to one learner
+    fault: str
+    lasted_seconds: float = 0.0
+    drawn: int = 0  # the learner id sampled by the fault schedule
+
+
+KINDS: dict[str, type[Event]] = {str(kind.__struct_config__.tag): kind for kind in Event.__subclasses__()}
+
+
+def to_line(event: Event) -> dict[str, Any]:
+    """Convert an event to a JSON-serializable dict. The timestamp is omitted because it is set on writing."""
+    line: dict[str, Any] = msgspec.to_builtins(event, enc_hook=_plain_int)
+    del line["seconds"]
+    return line
+
+
+def _plain_int(value: object) -> int:
+    if isinstance(value, int):  # settings mark their defaults with a subclass
+        return int(value)
+    raise NotImplementedError(f"{type(value).__name__} cannot be written to the event tape")
+
+
+def from_line(line: Line, where: str = "The event tape") -> Event:
+    """Parse a line of the tape into an event. Raise ``DiLoCoError``, prefixed with ``where``, if it is invalid."""
+    kind = KINDS.get(str(line.get("kind")))
+    try:
+        return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)
+    except msgspec.ValidationError as error:
+        raise DiLoCoError(
+            f"{where} has an invalid {line.get('kind')!r} event: {error}. Restore the tape from a backup."
+        ) from None
+
+
+def as_events(lines: Iterable[Event | Line]) -> Iterator[Event]:
+    """Convert dictionaries, such as ``read_tape`` output, to typed events. Typed events pass through unchanged."""
+    for number, line in enumerate(lines, 1):
+        yield line if isinstance(line, Event) else from_line(line, f"Line {number} of the event tape")

@@ -1,0 +1,150 @@
+"""Receives the initial model from the first learner, and averages its buffers at the end of the run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import torch
+from safetensors.torch import save
+from torch import Tensor
+
+from hf_diloco.algorithm.codec import decode
+from hf_diloco.errors import DiLoCoError, MessageError
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.checkpoint import check_plain_name
+from hf_diloco.storage.global_model.state import GlobalState
+
+_NAMED = 3  # buffers listed in a warning
+
+
+class InitialModel:
+    """Collects the model's fragments, constants (frozen parameters and buffers) and files from a learner."""
+
+    def __init__(self) -> None:
+        self.complete = False
+        self.constants: dict[str, Tensor] = {}
+        self.files: dict[str, bytes] = {}
+        self.settled = False  # the constants differ from those of earlier checkpoints
+        self.running: set[str] = set()  # running statistics that still have their initial values
+        self._statistics: dict[int, dict[str, Tensor]] = {}  # from learners that finished
+        self._early_statistics: dict[int, dict[str, Tensor]] = {}  # from learners that left early
+        self.final_buffers: Tensor | None = None  # the averaged buffers in safetensors format, for the learners
+        self._fragments: set[int] = set()
+
+    def restore(self, constants: dict[str, Tensor], files: dict[str, bytes], running: Iterable[str]) -> None:
+        self.constants = constants
+        self.files = files
+        self.running = set(running)
+        self.complete = True
+
+    def take(self, message: ms.Message, payload: Tensor | None, state: GlobalState) -> bool:
+        """Store one message of the initial model upload, and return whether it completes the upload.
+
+        Raises ``MessageError`` if the payload is missing, has the wrong size or is not finite, or if the upload ends
+        before all fragments were sent.
+        """
+        if self.complete:
+            if isinstance(message, ms.SupplyFile) and payload is not None:  # training has changed the configuration
+                self._take_file(message.name, payload)
+            return False
+        if payload is None:
+            raise MessageError(f"{type(message).__name__} needs a payload")
+        if isinstance(message, ms.SupplyFragment):
+            self._take_fragment(message, payload, state)
+        elif isinstance(message, ms.SupplyConstant):
+            self.constants[message.name] = _tensor(message, payload)
+            if message.is_running:
+                self.running.add(message.name)
+        elif isinstance(message, ms.SupplyFile):
+            self._take_file(message.name, payload)
+        elif isinstance(message, ms.Supplied):
+            missing = set(range(state.layout.num_fragments)) - self._fragments
+            if missing:
+                raise MessageError(f"the initial value of fragment {min(missing)} was not sent")
+            state.begin_at(message.global_step)
+            self.complete = True
+        return self.complete
+
+    def take_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
+        """Store the final value of a learner's buffer. Raise ``MessageError`` if the buffer is unknown or invalid."""
+        if payload is None:
+            raise MessageError("Statistic needs a payload")
+        value = _tensor(message, payload)
+        ours = self.constants.get(message.name)
+        if ours is not None and ours.is_floating_point() and value.is_floating_point():
+            value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another dtype
+        if ours is None or (ours.dtype, ours.shape) != (value.dtype, value.shape):
+            raise MessageError(f"{message.name[:80]!r} is no buffer of this model, or of another dtype or shape")
+        if not bool(torch.isfinite(value).all()):
+            raise MessageError(f"the buffer {message.name!r} holds NaN or infinite values")
+        self._statistics.setdefault(learner_id, {})[message.name] = value
+
+    def on_leave(self, learner_id: int) -> None:
+        """Keep the buffers of a learner that leaves early, to be used if no other learner sends final values."""
+        if learner_id in self._statistics:
+            self._early_statistics[learner_id] = self._statistics.pop(learner_id)
+
+    def settle(self, tokens: Mapping[int, int]) -> str | None:
+        """Average the learners' floating-point buffers, weighted by token count.
+
+        Integer buffers are copied from the learner with the lowest ID. Returns a warning message if training took
+        place but no learner sent its running statistics.
+        """
+        sent: set[str] = set()
+        for learners in (self._statistics, self._early_statistics):
+            for name in {name for values in learners.values() for name in values} - sent:
+                held = {who: values[name] for who, values in sorted(learners.items()) if name in values}
+                self.constants[name], self.settled = _average(held, tokens), True
+                sent.add(name)
+        if sent:
+            content = save({name: self.constants[name] for name in sent})
+            self.final_buffers = torch.frombuffer(bytearray(content), dtype=torch.uint8)
+        self.running -= sent  # a resumed syncer need not warn about them
+        if not self.running or not any(tokens.values()):
+            return None
+        names = sorted(self.running)
+        named = ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+        return (
+            f"No learner sent its running statistics ({named}), so the saved model has their initial values and is "
+            "inaccurate in eval mode. Learners send them when they finish or receive SIGTERM, but not when they are "
+            "killed. Run forward passes in train mode to recompute them."
+        )
+
+    def _take_file(self, name: str, payload: Tensor) -> None:
+        try:
+            check_plain_name(name)
+        except DiLoCoError as error:
+            raise MessageError(f"a file must have a plain name, not {name[:80]!r}") from error
+        self.files = {**self.files, name: payload.numpy().tobytes()}  # a checkpoint may be reading the old dict
+
+    def _take_fragment(self, message: ms.SupplyFragment, payload: Tensor, state: GlobalState) -> None:
+        index = message.fragment_index
+        if not 0 <= index < state.layout.num_fragments:
+            raise MessageError(f"there is no fragment {index}")
+        value = decode(payload, message.wire_format, (state.layout.fragments[index].num_parameters,))
+        if not bool(torch.isfinite(value).all()):
+            raise MessageError(f"the initial value of fragment {index} holds NaN or infinite values")
+        state.set_initial(index, value)
+        self._fragments.add(index)
+
+
+def _tensor(message: ms.SupplyConstant | ms.Statistic, payload: Tensor) -> Tensor:
+    dtype = getattr(torch, message.dtype, None)
+    if not isinstance(dtype, torch.dtype) or any(size < 0 for size in message.shape):
+        raise MessageError(f"constant {message.name!r} has unknown dtype {message.dtype!r} or shape {message.shape}")
+    count = torch.Size(message.shape).numel()
+    if isinstance(message, ms.SupplyConstant) and message.is_bf16:
+        return decode(payload, "bf16", message.shape).to(dtype)
+    if payload.numel() != count * dtype.itemsize:
+        raise MessageError(f"constant {message.name!r} has {payload.numel()} bytes, not {count * dtype.itemsize}")
+    return payload.clone().view(dtype).view(message.shape) if count else torch.empty(message.shape, dtype=dtype)
+
+
+def _average(held: Mapping[int, Tensor], tokens: Mapping[int, int]) -> Tensor:
+    first = next(iter(held.values()))
+    if not first.is_floating_point():
+        return first
+    weights = torch.tensor([max(tokens.get(who, 0), 1) for who in held], dtype=torch.float64)
+    stacked = torch.stack([value.double() for value in held.values()])
+    average: Tensor = torch.tensordot(weights / weights.sum(), stacked, dims=1)
+    return average.to(first.dtype)

@@ -1,0 +1,309 @@
+"""Stores the global parameters and the outer optimizer state of each fragment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from hf_diloco._deprecated import renamed_arguments
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
+from hf_diloco.algorithm.merge import MergeAccumulator, token_weight, update_weight
+from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
+from hf_diloco.kernels import arithmetic_for
+from hf_diloco.protocol.messages import Publication, Shares, Update, Version
+from hf_diloco.protocol.shard_messages import FragmentInfo
+from hf_diloco.storage.global_model.differences import RecentDifferences
+from hf_diloco.storage.global_model.gate import FragmentGate
+from hf_diloco.storage.global_model.published import PublishedTensors
+
+_NO_CHANGE = torch.empty(0, dtype=torch.uint8)
+_WARM_UP_SHAPES = {"wide": (32, 64), "tall": (64, 32)}  # each orientation has its own kernels
+
+
+@dataclass(frozen=True)
+class SavedFragment:
+    """The tensors and metadata of one fragment, as stored in a checkpoint."""
+
+    version: Version
+    digest: str  # of the published value
+    merged: Mapping[int, str]  # ID of each learner's last merged update
+    tensors: Mapping[str, Tensor]  # flat fp32: value, published and optionally momentum
+
+
+def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> dict[str, Tensor]:
+    """Assemble the flat fragments in ``published`` into a dict that maps parameter names to tensors."""
+    return dict(PublishedTensors(layout, published.__getitem__))
+
+
+class GlobalState:
+    """Stores the global parameters and outer momentum of every fragment as flat fp32 CPU tensors.
+
+    The parameters are stored twice. The outer optimizer updates the unquantized copy (Theta). The published copy
+    (Theta-hat) is identical to what the learners have received. After each merge, the difference between the two is
+    quantized, sent to the learners and added to the published copy, so rounding errors carry over to the next merge.
+
+    Args:
+        layout: The partition of the model into fragments.
+        config: The run's settings.
+        incarnation: The sequence number of this syncer process, which increases with every restart.
+        owned: The indices of the fragments on this shard (default: all). For other fragments, only metadata is stored.
+        store_remote: A callback that stores the initial parameters of a fragment that belongs to another shard.
+    """
+
+    def __init__(
+        self,
+        layout: FragmentLayout,
+        config: SyncerConfig,
+        incarnation: int = 1,
+        *,
+        owned: Sequence[int] | None = None,
+        store_remote: Callable[[int, Tensor], None] | None = None,
+    ) -> None:
+        self.layout = layout
+        self.owned = range(layout.num_fragments) if owned is None else owned
+        self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
+        self._config = config
+        self._configs = [config] * layout.num_fragments  # they differ only during a replay
+        self._store_remote = store_remote
+        sizes = [0 if fragment.index in self.remote else fragment.num_parameters for fragment in layout.fragments]
+        self.num_owned_parameters = sum(sizes)
+        self.values = [new_buffer(size).zero_() for size in sizes]
+        self.published = [new_buffer(size).zero_() for size in sizes]
+        self.digests = [""] * len(sizes)
+        self.versions = [Version(incarnation, 0)] * len(sizes)
+        self.merged: list[dict[int, str]] = [{} for _ in sizes]  # each learner's last merged update
+        self.gate = FragmentGate()
+        self._previous: list[Tensor | None] = [None] * len(sizes)  # previous published value, for `overwrite`
+        self.differences = [RecentDifferences(size) for size in sizes]
+        self._outer = [
+            OuterOptimizer.for_fragment(value, fragment, layout, config)
+            for value, fragment in zip(self.values, layout.fragments, strict=True)
+        ]
+
+    @cached_property
+    def arithmetic(self) -> Arithmetic:
+        """The merge implementation in use. Replay overrides it to match the one recorded for each merge."""
+        return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
+
+    def compile_kernels(self) -> None:
+        """Compile the kernels that this run needs, if any, by merging a tiny model. Does not change this state."""
+        if self.arithmetic.name == Arithmetic.name:
+            return
+        sample = GlobalState(FragmentLayout.build(_WARM_UP_SHAPES, 1), self._config)
+        sample.arithmetic = self.arithmetic
+        size = sample.num_owned_parameters
+        wire_format = self._config.wire_format
+        update = Encoded(encode(torch.ones(size), wire_format), wire_format, size)
+        updates = dict.fromkeys(range(min(self._config.expected_learners, 3)), "")
+        accumulator = sample.new_accumulator(0)
+        for _ in updates:
+            accumulator.add(update, 1.0, in_place=True)
+        sample.merge(0, accumulator.result(), Version(1, 1), updates)
+
+    def configure(self, fragment_index: int, config: SyncerConfig) -> None:
+        """Merge one fragment with ``config`` from now on, and reset the momentum of its outer optimizer.
+
+        A replay calls this where the recorded run was resumed with other settings.
+        """
+        self._configs[fragment_index] = config
+        value, fragment = self.values[fragment_index], self.layout.fragments[fragment_index]
+        self._outer[fragment_index] = OuterOptimizer.for_fragment(value, fragment, self.layout, config)
+
+    def set_initial(self, fragment_index: int, value: Tensor) -> None:
+        """Set the initial parameters of a fragment."""
+        if fragment_index in self.remote:
+            assert self._store_remote is not None
+            self._store_remote(fragment_index, value)
+        else:
+            self.values[fragment_index].copy_(value)
+            self.published[fragment_index].copy_(value)
+        self.digests[fragment_index] = digest(value)
+
+    def begin_at(self, outer_step: int) -> None:
+        self.versions = [Version(version.incarnation, outer_step) for version in self.versions]
+
+    def info(self, fragment_index: int) -> FragmentInfo:
+        """Return the metadata of a fragment."""
+        merged = dict(self.merged[fragment_index])
+        return FragmentInfo(self.versions[fragment_index], self.digests[fragment_index], merged)
+
+    def describe(self, fragment_index: int, info: FragmentInfo) -> None:
+        """Replace the metadata of a fragment."""
+        self.merged[fragment_index] = {}
+        self.note_merge(fragment_index, info)
+
+    def note_merge(self, fragment_index: int, result: FragmentInfo) -> None:
+        """Update a fragment's metadata to reflect a merge."""
+        self.versions[fragment_index], self.digests[fragment_index] = result.version, result.digest
+        self.merged[fragment_index].update(result.merged)
+
+    @renamed_arguments(room="buffer")
+    def new_accumulator(
+        self, fragment_index: int, buffer: Tensor | None = None, *, is_diverged: bool = False
+    ) -> MergeAccumulator:
+        rule = "average" if is_diverged else self._configs[fragment_index].merge
+        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], rule, buffer)
+
+    def weight(self, update: Update) -> float:
+        """Return the weight of an update within its round."""
+        if self._config.on_arrival == "overwrite":
+            return token_weight(update.tokens, update.steps)
+        return update_weight(update.tokens, update.steps, is_diverged=update.diverged_at is not None)
+
+    def pseudogradient(self, fragment_index: int, shipped: Slabs, *, stale_anchor: bool) -> Slabs:
+        """Convert a learner's update (parameters before local training minus parameters after) to a pseudogradient.
+
+        With ``on_arrival="carry"``, the update is returned unchanged. With ``"overwrite"``, the pseudogradient must be
+        relative to the current global parameters (appendix D.2 of the paper), so an update that was computed from the
+        previous version (``stale_anchor``) is corrected by the difference between the two versions.
+        """
+        published = self.published[fragment_index]
+        previous = self._previous[fragment_index]
+        if self._config.on_arrival == "carry" or not stale_anchor or previous is None:
+            return shipped
+        return lambda: (
+            difference + new - old
+            for difference, new, old in zip(shipped(), slabs(published), slabs(previous), strict=True)
+        )
+
+    def merge(
+        self,
+        fragment_index: int,
+        merged: Tensor | None,
+        version: Version,
+        updates: Mapping[int, str],
+        shares: Shares | None = None,
+        diverged: Tensor | None = None,
+    ) -> None:
+        """Apply the outer step to a fragment and encode the resulting parameter difference for the learners.
+
+        Args:
+            fragment_index: The fragment.
+            merged: The merged pseudogradient of the learners that have not diverged, if any. It may be overwritten.
+            version: The version that results.
+            updates: The ID of each learner's update.
+            shares: How much the updates count. By default, they take a whole outer step.
+            diverged: The mean pseudogradient of the diverged learners, if any. It may be overwritten.
+        """
+        num_learners, scale, diverged_share = shares or Shares(len(updates))
+        value, outer = self.values[fragment_index], self._outer[fragment_index]
+        if merged is None:
+            assert diverged is not None
+            merged, scale = diverged, diverged_share
+            outer = OuterOptimizer({"value": value}, lr=1.0, momentum=0.0)
+        elif diverged is not None:
+            value.sub_(diverged.mul_(diverged_share))
+        published = self.published[fragment_index]
+        if self._config.on_arrival == "overwrite":
+            self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
+        fragment = self.layout.fragments[fragment_index]
+        wire_format = self._configs[fragment_index].wire_format
+        difference, new_digest = self.arithmetic.step_and_publish(
+            fragment, outer, merged, num_learners, published, wire_format, scale
+        )
+        self.differences[fragment_index].add(self.versions[fragment_index], difference)
+        self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
+
+    def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
+        """Evict a fragment's last parameter difference from memory. ``read`` is called to reload it when needed."""
+        self.differences[fragment_index].stored(read)
+        self.differences[fragment_index].evict()
+
+    def payload(self, fragment_index: int, *, full: bool) -> tuple[Tensor, str]:
+        """Return a fragment's last parameter difference (or its fp32 parameters if ``full``) and the wire format."""
+        if full or (difference := self.differences[fragment_index].newest()) is None:
+            return self.published[fragment_index].view(torch.uint8), "fp32"
+        return difference, self._config.wire_format
+
+    def fill(self, message: Publication) -> tuple[Publication, Tensor]:
+        """Fill in a ``Publication`` message and return it with its payload: differences or the full parameters."""
+        index = message.fragment_index
+        if (differences := self.differences[index].since(message.base)) is not None:
+            return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), differences
+        payload, wire_format = self.payload(index, full=True)
+        message = replace(message, base=None, wire_format=wire_format, digest=self.digests[index])
+        return message, _NO_CHANGE if message.is_offer else payload
+
+    def release_optimizer(self) -> None:
+        """Free the outer optimizer state. Merging and checkpointing are no longer possible afterwards."""
+        self.values = self.published
+        self._outer = []
+        self._previous = [None] * len(self.published)
+
+    def settle(self) -> None:
+        """Reset the unquantized parameters to those sent to the learners, so that the final models match exactly."""
+        for value, published in zip(self.values, self.published, strict=True):
+            value.copy_(published)
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the global parameters, as last sent to the learners, keyed by parameter name."""
+        return published_tensors(self.layout, self.published)
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size in bytes of all parameters, cached differences and momentum buffers."""
+        momentum = [buffer for outer in self._outer for buffer in outer.state_dict().values()]
+        held = [*self.values, *self.published, *self._previous, *momentum]
+        cached = sum(differences.memory_bytes for differences in self.differences)
+        return cached + sum(tensor.nbytes for tensor in held if isinstance(tensor, Tensor))
+
+    def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
+        """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""
+        tensors = {"value": self.values[fragment_index], "published": self.published[fragment_index]}
+        momentum = self._outer[fragment_index].state_dict().get("value")
+        return tensors if momentum is None else {**tensors, "momentum": momentum}
+
+    def save_fragment(self, fragment_index: int) -> SavedFragment:
+        """Return a consistent copy of one fragment."""
+        with self.gate.reading(fragment_index):
+            info = self.info(fragment_index)
+            tensors = {name: tensor.clone() for name, tensor in self.live_tensors(fragment_index).items()}
+        return SavedFragment(info.version, info.digest, info.merged, tensors)
+
+    def load_fragment(self, fragment_index: int, saved: SavedFragment) -> None:
+        """Load a saved fragment, replacing the current state of that fragment."""
+        self._previous[fragment_index] = None
+        self.differences[fragment_index].clear()
+        self.values[fragment_index].copy_(saved.tensors["value"])
+        self.published[fragment_index].copy_(saved.tensors["published"])
+        momentum = saved.tensors.get("momentum")
+        self._outer[fragment_index].load_state_dict({} if momentum is None else {"value": momentum})
+        self.digests[fragment_index] = saved.digest
+        self.versions[fragment_index], self.merged[fragment_index] = saved.version, dict(saved.merged)
+
+    def replay(
+        self, fragment_index: int, difference: Tensor, version: Version, expected: str, updates: Mapping[int, str]
+    ) -> bool:
+        """Apply a parameter difference from the journal to a fragment, without updating the outer momentum.
+
+        Returns ``False`` and leaves the fragment unchanged if the digest of the result does not match ``expected``.
+        """
+        published = self.published[fragment_index]
+        for wire_format in WIRE_FORMATS:  # a resume may have changed it since the entry was written
+            if encoded_size(len(published), wire_format) == len(difference):
+                value = decode(difference, wire_format, published.shape).add_(published)
+                if digest(value) == expected:
+                    self.set_initial(fragment_index, value)
+                    if wire_format == self._config.wire_format:
+                        self.differences[fragment_index].add(self.versions[fragment_index], difference)
+                    else:
+                        self.differences[fragment_index].clear()
+                    self.versions[fragment_index] = version
+                    self.merged[fragment_index].update(updates)
+                    return True
+        return False
+
+    def stamp(self, fragment_index: int, incarnation: int) -> None:
+        """Update a fragment's version after a syncer restart. Up-to-date learners need not download it again."""
+        self.differences[fragment_index].add(self.versions[fragment_index], _NO_CHANGE)
+        self.versions[fragment_index] = Version(incarnation, self.versions[fragment_index].outer_step)
+        if self._config.on_arrival == "overwrite":
+            self._previous[fragment_index] = self.published[fragment_index].clone()

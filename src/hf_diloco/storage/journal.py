@@ -1,0 +1,197 @@
+"""A write-ahead log of parameter differences, each of which is synced to disk before it is sent to any learner.
+
+Journal files contain only the encoded differences. Their offsets, lengths and resulting digests are stored on the event
+tape, so partial writes can be detected. Replaying the journal on the latest checkpoint restores the exact parameters.
+
+A new journal file is started at each checkpoint and named after it. The files of the last two checkpoints are kept, so
+that the run can still be recovered if the latest checkpoint is damaged. Learners that are several versions behind also
+catch up from the journal, so older files are kept for as long as that is cheaper than downloading the parameters.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from hf_diloco.algorithm.codec import encoded_size
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.protocol.shard_messages import FragmentInfo, JournalEntry
+from hf_diloco.storage import events
+from hf_diloco.storage.checkpoint import checkpoints_by_step, step_name
+from hf_diloco.storage.files import flush
+from hf_diloco.storage.global_model.state import GlobalState
+
+Place = tuple[str, int]  # file name and offset
+_OVERLAP_FROM_BYTES = 1 << 20  # smaller writes finish before the event loop's next poll
+
+
+class Warns(Protocol):
+    """Protocol for objects that can report warnings to the user. Implemented by the event tape, for example."""
+
+    def warn(self, text: str) -> None:
+        """Report one warning."""
+
+
+class Written(NamedTuple):
+    """The result of :meth:`Journal.submit`."""
+
+    place: Place | None  # None if the disk is full
+    background_seconds: float = 0.0
+
+
+class Journal:
+    """Appends the parameter difference of each merge to a write-ahead log. Not thread-safe.
+
+    If ``overlap`` is set, :meth:`submit` writes large differences in the background so that the next merge can start.
+    """
+
+    def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
+        self._directory = directory
+        self._tape = tape
+        self._background = ThreadPoolExecutor(1, "hf-diloco journal") if overlap else None
+        self._writing = threading.Lock()
+        self._path: Path | None = None  # None after a failed write: merges are not durable until the next `begin`
+        self.size_bytes = 0  # written since `begin`
+
+    def begin(self, outer_step: int) -> None:
+        """Start a new journal file for merges that follow the checkpoint at ``outer_step``."""
+        self._path = self._directory / step_name(outer_step)
+        self.size_bytes = 0
+        try:
+            self._directory.mkdir(exist_ok=True)
+            self._path.touch()  # keeps what an earlier syncer wrote
+            flush(self._directory)
+        except OSError as error:
+            self._path = None
+            self.warn(error)
+
+    def submit(self, difference: Tensor) -> Future[Written]:
+        """Write a parameter difference, asynchronously if it is large. Call :meth:`retry` if the future fails."""
+        if self._background is None or self._path is None or difference.numel() < _OVERLAP_FROM_BYTES:
+            written: Future[Written] = Future()
+            written.set_result(Written(self.append(difference)))
+            return written
+        self.size_bytes += difference.numel()
+        return self._background.submit(self._write_timed, self._path, difference)
+
+    def read(self, place: Place, num_bytes: int) -> Tensor | None:
+        """Read a parameter difference from the journal. Return ``None`` if its file was deleted."""
+        return _read(self._directory, place, num_bytes)
+
+    def close(self) -> None:
+        """Wait for background writes."""
+        if self._background is not None:
+            self._background.shutdown()
+
+    def append(self, difference: Tensor) -> Place | None:
+        """Write and sync a parameter difference, and return its location or ``None`` if the disk is full."""
+        if self._path is None:
+            return None
+        self.size_bytes += difference.numel()
+        try:
+            return self._write(self._path, difference)
+        except OSError as error:
+            return self.retry(difference, error)
+
+    def retry(self, difference: Tensor, error: BaseException) -> Place | None:
+        """Retry a failed write once. If it fails again, journaling is disabled until the next :meth:`begin` call."""
+        if self._path is None:
+            return None
+        self.warn(error)  # blocks until there is space if the tape is on the same full disk
+        try:
+            return self._write(self._path, difference)
+        except OSError:
+            self._path = None
+            return None
+
+    def _write_timed(self, path: Path, difference: Tensor) -> Written:
+        started_at = time.monotonic()
+        return Written(self._write(path, difference), time.monotonic() - started_at)
+
+    def _write(self, path: Path, difference: Tensor) -> Place:
+        with self._writing, path.open("ab", buffering=0) as file:
+            first_byte = file.seek(0, os.SEEK_END)
+            try:
+                content = difference.numpy().data
+                while content:
+                    content = content[file.write(content) :]
+                os.fdatasync(file.fileno())
+            except OSError:
+                file.truncate(first_byte)  # free the space for the tape
+                raise
+        return path.name, first_byte
+
+    def warn(self, error: BaseException) -> None:
+        """Warn the user that the journal could not be written."""
+        self._tape.warn(
+            f"Cannot write the journal in {self._directory}: {error}. Merging continues, but new merges are lost if "
+            "the syncer fails before its next checkpoint. Free disk space."
+        )
+
+
+def journal_entry(merge: events.Round) -> JournalEntry:
+    """Convert a ``round`` event to a journal entry for replay on the shard that owns the fragment."""
+    updates = {one.learner_id: one.update_id for one in merge.participants}
+    result = FragmentInfo(merge.version, merge.digest, updates)
+    return JournalEntry(merge.fragment_index, result, merge.journal, merge.bytes_published)
+
+
+def replay_journal(directory: Path, state: GlobalState, entries: Iterable[JournalEntry]) -> None:
+    """Apply the journaled merges that are newer than ``state``.
+
+    Replay of a fragment stops at its first missing or corrupted entry. For fragments that belong to other shards, only
+    the metadata is updated.
+    """
+    torn: set[int] = set()
+    for entry in entries:
+        index = entry.fragment_index
+        result = entry.result
+        if index in torn or result.version <= state.versions[index]:
+            continue
+        if index in state.remote:
+            state.note_merge(index, result)
+            continue
+        read = partial(_read, directory, entry.place, entry.num_bytes)
+        difference = read()
+        if difference is None or not state.replay(index, difference, result.version, result.digest, result.merged):
+            torn.add(index)
+        else:
+            state.offload_difference(index, read)
+
+
+def read_difference(directory: Path, line: events.Round) -> Tensor | None:
+    """Read a merge's parameter difference from the journal. Return ``None`` if it is missing or truncated."""
+    return _read(directory, line.journal, line.bytes_published)
+
+
+def _read(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None:
+    if place is None or num_bytes <= 0:
+        return None
+    name, first_byte = place
+    difference = new_buffer(num_bytes, torch.uint8)
+    try:
+        with (directory / name).open("rb") as file:
+            file.seek(first_byte)
+            return difference if file.readinto(difference.numpy().data) == num_bytes else None
+    except OSError:
+        return None
+
+
+def prune_journal(directory: Path, checkpoints: Path, num_parameters: int = 0) -> None:
+    """Delete the journal files that neither the last two checkpoints nor learners that are behind need."""
+    oldest = [*checkpoints_by_step(checkpoints)][-2:][0]
+    num_newer_bytes = 0
+    for step, path in reversed(checkpoints_by_step(directory).items()):
+        num_bytes = path.stat().st_size
+        if step < oldest and (num_bytes == 0 or num_newer_bytes >= encoded_size(num_parameters, "fp32")):
+            path.unlink(missing_ok=True)
+        num_newer_bytes += num_bytes

@@ -1,0 +1,102 @@
+"""Manages the checkpoints that are kept for rollback."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints, read_meta, step_name
+from hf_diloco.storage.files import flush, link_tree, write_whole
+from hf_diloco.storage.fragment_files import fragment_path
+from hf_diloco.storage.run_directory import RunDirectory
+
+NUM_HOURLY = 2  # so that the older one has the full age when the newer one has just been written
+
+
+class Rollback(NamedTuple):
+    """A rollback. The last one is stored, so that a restart with the same command does not repeat it."""
+
+    outer_step: int = 0
+    skips_data: bool = False
+    number: int = 0  # increases with every rollback; 0 if there was none
+
+    def save(self, directory: RunDirectory) -> None:
+        """Store this rollback as the run's last one."""
+        write_whole(directory.last_rollback, msgspec.json.encode(self).decode() + "\n")
+        flush(directory.path)
+
+
+def last_rollback(directory: RunDirectory) -> Rollback:
+    """Return the run's last rollback. Raise ``DiLoCoError`` if its record is damaged."""
+    path = directory.last_rollback
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Rollback) if path.exists() else Rollback()
+    except (OSError, msgspec.DecodeError) as error:
+        raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and omit --rollback-to.") from error
+
+
+def is_hourly_due(directory: RunDirectory, window_seconds: float) -> bool:
+    """Return whether the next checkpoint is to be kept, because the last kept one is ``window_seconds`` old."""
+    kept, latest = (_written_at(kind) for kind in (directory.hourly, directory.checkpoints))
+    return window_seconds > 0 and (kept is None or (latest or kept) - kept >= window_seconds)
+
+
+def _written_at(kind: Path) -> float | None:
+    return max((path.stat().st_mtime for path in kind.glob("step-*/checkpoint.json")), default=None)
+
+
+def keep_as_hourly(directory: RunDirectory, checkpoint: Path) -> None:
+    """Keep a checkpoint until two later ones have been kept."""
+    if not (target := directory.hourly / checkpoint.name).exists():
+        link_tree(checkpoint, target)
+        prune_checkpoints(directory.hourly, NUM_HOURLY)
+
+
+def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
+    """Return whether every fragment has a file in the checkpoint and a digest in ``meta``."""
+    return all(
+        described.get("digest") is not None and fragment_path(path, index).exists()
+        for index, described in enumerate(meta["fragments"])
+    )
+
+
+def _has_all_fragments(path: Path) -> bool:
+    try:
+        return is_complete(path, read_meta(path))
+    except (DiLoCoError, KeyError):  # damaged, or in the first format
+        return False
+
+
+def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
+    """Keep a checkpoint that contains all fragments as a fallback, in case a shard directory is lost.
+
+    The checkpoint at step 0 is skipped, because rolling back to it is equivalent to starting a new run.
+    """
+    target = directory.fallback / checkpoint.name
+    if checkpoint.name != step_name(0) and not target.exists() and _has_all_fragments(checkpoint):
+        link_tree(checkpoint, target)
+        prune_checkpoints(directory.fallback, 1)
+
+
+def release_fallback(directory: RunDirectory, latest: Path) -> None:
+    """Delete the fallback checkpoint if ``latest`` contains all fragments."""
+    hidden = directory.path / ".fallback.old"  # a crash must not leave a partial checkpoint visible
+    shutil.rmtree(hidden, ignore_errors=True)
+    if directory.fallback.exists() and _has_all_fragments(latest):
+        shutil.rmtree(directory.fallback.rename(hidden))
+
+
+def fallback_step(directory: RunDirectory) -> int | None:
+    """Return the step of the newest checkpoint that contains all fragments, ignoring the initial checkpoint."""
+    paths = all_checkpoints(directory)
+    return next((step for step in sorted(paths, reverse=True) if step and _has_all_fragments(paths[step])), None)
+
+
+def all_checkpoints(directory: RunDirectory) -> dict[int, Path]:
+    """Return a mapping from step to path for all checkpoints, including those kept for rollback."""
+    return {step: path for kind in directory.checkpoint_kinds for step, path in checkpoints_by_step(kind).items()}

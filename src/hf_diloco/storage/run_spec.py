@@ -1,0 +1,191 @@
+"""The settings and model layout of a run, and the checks that a learner must pass to join it."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import hf_diloco
+from hf_diloco._deprecated import renamed
+from hf_diloco.core.fragments import FragmentLayout, first_difference, most_fragments
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
+from hf_diloco.protocol.message_json import from_wire, to_wire
+from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
+from hf_diloco.protocol.syncer.flow import min_num_fragments
+from hf_diloco.storage import events
+
+_MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
+
+
+@renamed(objection="rejection_reason", lengthen="extend")
+@dataclass
+class RunSpec:
+    """Run settings and model layout, resolved from the first learner. All other learners must match them."""
+
+    config: SyncerConfig  # with num_fragments, total_steps and num_shards resolved
+    layout: FragmentLayout
+    hello: Hello  # from the first learner; steps_from_epochs is set only if total_steps was derived from it
+    learner_id: int
+
+    @classmethod
+    def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
+        """Create the spec from the first learner's ``Hello``. Raise ``ConfigError`` if ``total_steps`` is not set."""
+        if config.total_steps is not None:
+            hello = dataclasses.replace(hello, steps_from_epochs=False)
+        total_steps = config.total_steps or hello.total_steps
+        if total_steps is None:
+            raise ConfigError(
+                "The length of the run is not set. Use DiLoCo(..., total_steps=...) or num_epochs in an Accelerate "
+                "loop, max_steps in TrainingArguments, or --total-steps for `hf-diloco launch` or `hf-diloco "
+                "syncer`."
+            )
+        layout = layout_of(config, dict(hello.shapes))
+        resolved = dataclasses.replace(
+            config,
+            num_fragments=layout.num_fragments,
+            total_steps=total_steps,
+            num_shards=config.num_shards or hello.num_shards,
+        )
+        return cls(resolved, layout, hello, learner_id)
+
+    def to_dict(self) -> dict[str, Any]:
+        return {"config": config_to_dict(self.config), "hello": to_wire(self.hello), "learner_id": self.learner_id}
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> RunSpec:
+        """Deserialize :meth:`to_dict` output. Raise ``ConfigError`` or ``MessageError`` if it is incompatible."""
+        config = config_from_dict(values["config"])
+        hello = from_wire(values["hello"])
+        assert isinstance(hello, Hello)
+        layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
+        return cls(config, layout, hello, int(values["learner_id"]))
+
+    @property
+    def num_epochs(self) -> float | None:
+        """The number of epochs to train, or ``None`` if the run's length is specified in steps."""
+        return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
+
+    @property
+    def _legacy_digest(self) -> str:
+        return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
+
+    def layout_event(self, *, is_simulated: bool = False) -> events.Layout:
+        """Build the tape event that describes the model layout."""
+        return events.Layout(
+            fingerprint=self.layout.fingerprint,
+            num_fragments=self.layout.num_fragments,
+            total_steps=self.config.total_steps,
+            num_shards=self.config.num_shards,
+            num_parameters=self.layout.num_parameters,
+            shapes=None if is_simulated else dict(self.layout.shapes),
+        )
+
+    def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
+        """Build the ``Welcome`` message for an admitted learner."""
+        config = self.config
+        assert config.total_steps is not None
+        return Welcome(
+            incarnation=incarnation,
+            num_fragments=config.num_fragments,
+            sync_every=config.sync_every,
+            outer_step=outer_step,
+            total_steps=UNLIMITED if plan and plan.spec.num_epochs else config.total_steps,
+            on_arrival=config.on_arrival,
+            wire_format=config.wire_format,
+            expected_learners=config.expected_learners,
+            start_timeout_seconds=config.start_timeout_seconds,
+            local_mix=config.local_mix,
+            weight_decay_factor=config.weight_decay_factor,
+            save_every=config.save_every,
+            data=plan,
+            syncer_shards=config.syncer_shards,
+            legacy_digest=self._legacy_digest,
+        )
+
+    def extend(self, learner_id: int, hello: Hello) -> bool:
+        """Increase ``total_steps`` if the first learner restarts with a smaller batch size and so needs more steps.
+
+        This happens when ``auto_find_batch_size`` runs out of memory. ``total_steps`` is never decreased, because a
+        relaunched learner starts with the original batch size again. Returns whether the run was extended.
+        """
+        assert self.config.total_steps is not None
+        sets_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
+        if not sets_length or self.num_epochs or (hello.total_steps or 0) <= self.config.total_steps:
+            return False
+        self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
+        return True
+
+    def rejection_reason(self, hello: Hello) -> str | None:
+        """Return the reason for rejecting a learner and a suggested fix, or ``None`` if it can join."""
+        first = self.hello
+        who = f"learner {self.learner_id} (first in this run)"
+        if hello.library_version != hf_diloco.__version__:
+            return (
+                f"this learner runs hf-diloco {hello.library_version}, the syncer {hf_diloco.__version__}. Install the "
+                "same version on both."
+            )
+        difference = first_difference(dict(first.shapes), dict(hello.shapes))
+        if difference:
+            return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
+        checks_itself = self._legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
+        if hello.constants_digest != first.constants_digest and not checks_itself:
+            return (
+                f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
+                f"{hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}). Load the same base model "
+                "and revision. If the script initializes some of them at random, call set_seed() with the same seed on "
+                "every learner before it creates the model."
+            )
+        is_by_steps = not hello.steps_from_epochs and self.num_epochs is None
+        if is_by_steps and hello.total_steps not in (None, self.config.total_steps):
+            return (
+                f"this learner is set to train {hello.total_steps} steps, but the run has {self.config.total_steps}. "
+                f"Set max_steps={self.config.total_steps} in its training arguments (--max_steps), or resume the run "
+                f"with --total-steps {hello.total_steps}."
+            )
+        if None not in (hello.num_shards, self.config.num_shards) and hello.num_shards != self.config.num_shards:
+            return (
+                f"this learner splits its training set into {hello.num_shards} shards, the run into "
+                f"{self.config.num_shards}. Set HF_DILOCO_NUM_SHARDS={self.config.num_shards} on its machine."
+            )
+        return None
+
+
+def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
+    """Split a model into fragments. The default fragment count is adjusted for small and very large models.
+
+    Raises ``ConfigError`` if an explicit ``num_fragments`` is too large.
+    """
+    num_fragments = config.num_fragments
+    if isinstance(num_fragments, DefaultNumber):
+        if config.preset != "paper":
+            num_parameters = sum(math.prod(shape) for shape in shapes.values())
+            num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
+        num_needed = max(config.syncer_shards, min_num_fragments(shapes.values()))
+        num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
+    return FragmentLayout.build(shapes, num_fragments)
+
+
+def num_fragments_error(config: SyncerConfig, hello: Hello) -> ConfigError | None:
+    """Return the error to report if an explicit ``num_fragments`` is too large for the learner's model."""
+    most = most_fragments(dict(hello.shapes))
+    if isinstance(config.num_fragments, DefaultNumber) or config.num_fragments <= most:
+        return None
+    return ConfigError(
+        Setting("num_fragments", config.num_fragments),
+        f", but this model can be split into {most} pieces at most. Start the syncer with --num-fragments {most} or "
+        "less.",
+    )
+
+
+def unsharded_data_warning(first: int, second: int) -> str:
+    """Build a warning about unpartitioned data. Kept for its released alias, as the syncer now measures overlap."""
+    return (
+        f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
+        "dataset, they repeat each other's work. Give each its own data with {learner_id} in the program's arguments, "
+        "or with shard_dataset in your own script. Ignore this if you split the data yourself."
+    )

@@ -1,0 +1,445 @@
+"""Saves and loads the checkpoints of a run, and reads the events that were recorded after a checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import shutil
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+from torch import Tensor
+
+import hf_diloco
+from hf_diloco._deprecated import moved_attributes, renamed
+from hf_diloco.algorithm.codec import digest
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.state import DataState
+from hf_diloco.data.overlap.sample import TrainedSample
+from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.protocol.ancestry import Ancestry, Fork
+from hf_diloco.protocol.messages import Version
+from hf_diloco.protocol.shard_messages import FragmentInfo
+from hf_diloco.protocol.shards import owner_of
+from hf_diloco.storage import events
+from hf_diloco.storage.checkpoint import (
+    Checkpoint,
+    checkpoints_by_step,
+    latest_checkpoint,
+    load_checkpoint,
+    load_tensors,
+    prune_checkpoints,
+    replace_meta,
+    save_checkpoint,
+    step_name,
+)
+from hf_diloco.storage.files import link_tree
+from hf_diloco.storage.fragment_files import (
+    RemoteFragment,
+    fragment_path,
+    group_name,
+    owned_groups,
+    read_fragment,
+    stored_fragments,
+)
+from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.global_model.published import PublishedTensors
+from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
+from hf_diloco.storage.journal import journal_entry, replay_journal
+from hf_diloco.storage.rollback import all_checkpoints, fallback_step, is_complete, last_rollback
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_format import upgrade_metadata
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.tape import read_events
+from hf_diloco.storage.tape_parts import is_intact, tape_exists
+
+_LINK_FROM_BYTES = 64 << 20  # smaller constants are rewritten, so each checkpoint has an independent copy
+
+
+class Evaluation(NamedTuple):
+    """One evaluation of the global model during training."""
+
+    outer_step: int
+    loss: float
+    score: float  # selects the best evaluation; lower is better
+
+
+class Workload(NamedTuple):
+    """Totals over all merged updates, from which the number of tokens that a run plans to train is estimated."""
+
+    first_step: int  # at which the run began
+    num_steps: int = 0
+    num_tokens: int = 0
+    max_participants: int = 0  # in one merge
+
+
+@dataclass(frozen=True)
+class Facts:
+    """Checkpoint metadata, including the size of the event tape when the checkpoint was taken."""
+
+    incarnation: int
+    outer_step: int
+    started: bool
+    known_learners: list[int]
+    accounts: list[dict[str, Any]]
+    num_merges: int
+    num_participants: int
+    tape_bytes: int
+    final: bool = False  # the checkpoint holds the final parameters
+    running_statistics: list[str] = field(default_factory=list)  # buffers that still have their initial values
+    norms: list[list[float]] = field(default_factory=list)  # per fragment and inner step, of recent updates
+    evaluations: list[Evaluation] = field(default_factory=list)
+    bytes_received: int = 0
+    bytes_sent: int = 0
+    data: DataState = field(default_factory=DataState)
+    coverage: tuple[Coverage, ...] = ()
+    num_restarts: int = 0  # of the syncer, after it died
+    is_running: bool = True  # a syncer was running at ``tape_bytes``
+    gone_learners: list[int] | None = None  # left permanently; None before format 4
+    ancestry: Ancestry = field(default_factory=Ancestry)  # empty before format 4
+    trained_sample: TrainedSample = field(default_factory=TrainedSample)
+    workload: Workload | None = None  # None in a run that began before format 4
+    global_step: int = 0  # the clock, which is ahead of ``outer_step`` if the last rounds had nothing to merge
+    lost_until: int = 0  # the step of the newest merge that a recovery has lost, which a learner may still hold
+
+
+def save_run(
+    directory: Path,
+    run_spec: RunSpec,
+    state: GlobalState,
+    initial_model: InitialModel,
+    facts: Facts,
+    *,
+    earlier: Path | None = None,
+    remote: Callable[[], Mapping[int, RemoteFragment]] = dict,
+) -> Path:
+    """Write a checkpoint one fragment at a time, so that training can continue in the meantime.
+
+    Unchanged files are hard-linked from the ``earlier`` checkpoint. ``remote`` is a callback that waits for the other
+    shards to finish their checkpoints and returns their fragments' metadata.
+    """
+    described: list[FragmentInfo] = []
+    meta: dict[str, Any] = {
+        "library_version": hf_diloco.__version__, "terms": run_spec.to_dict(),
+        "fingerprint": run_spec.layout.fingerprint, "facts": msgspec.to_builtins(facts), "fragments": described,
+    }  # fmt: skip
+    num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in initial_model.constants.values())
+    linked = earlier if num_bytes >= _LINK_FROM_BYTES and not initial_model.settled else None
+
+    def groups() -> Generator[tuple[str, Mapping[str, Tensor] | Path]]:
+        if linked is None:
+            yield "constants", initial_model.constants
+        infos: dict[int, FragmentInfo] = {}
+        yield from owned_groups(state, infos)
+        others = remote()
+        # A shard that has not downloaded its fragments yet has no other copy of them.
+        kept = stored_fragments(earlier, {index: other.info for index, other in others.items()})
+        for index, other in others.items():
+            infos[index] = other.info
+            if path := other.path or kept.get(index):
+                yield group_name(index), path
+        described.extend(infos[index] for index in range(state.layout.num_fragments))
+
+    unchanged = {"constants": linked} if linked is not None else {}
+    with closing(groups()) as opened:
+        return save_checkpoint(directory, facts.outer_step, opened, meta, initial_model.files, unchanged=unchanged)
+
+
+@renamed(terms="run_spec")
+@dataclass(frozen=True)
+class SavedRun:
+    """A loaded checkpoint of a run."""
+
+    checkpoint: Checkpoint
+    run_spec: RunSpec
+    facts: Facts
+    _verified: set[Path] = field(default_factory=set, init=False, repr=False, compare=False)
+
+    @classmethod
+    def from_checkpoint(cls, checkpoint: Checkpoint) -> SavedRun:
+        """Upgrade and validate a checkpoint's metadata. Raise ``DiLoCoError`` if it is invalid."""
+        try:
+            checkpoint = replace(checkpoint, meta=upgrade_metadata(checkpoint.meta))
+            facts = msgspec.convert(checkpoint.meta.get("facts"), Facts, str_keys=True)
+        except (msgspec.ValidationError, KeyError, TypeError) as error:
+            raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
+        return cls(checkpoint, RunSpec.from_dict(checkpoint.meta["terms"]), facts)
+
+    @property
+    def versions(self) -> list[Version]:
+        """The version of each fragment in this checkpoint."""
+        return [Version(*described["version"]) for described in self.checkpoint.meta["fragments"]]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the checkpoint contains all fragment files and digests, so that it can initialize any shard."""
+        return is_complete(self.checkpoint.path, self.checkpoint.meta)
+
+    def info(self, fragment_index: int) -> FragmentInfo:
+        """Return the metadata of a fragment."""
+        described = self.checkpoint.meta["fragments"][fragment_index]
+        if described["digest"] is None:  # the checkpoint has an older format
+            described = {**described, "digest": digest(self.checkpoint.load(group_name(fragment_index))["published"])}
+        return msgspec.convert(described, FragmentInfo, str_keys=True)
+
+    def fragment(self, fragment_index: int) -> SavedFragment:
+        """Memory-map a fragment from this checkpoint, or from the matching checkpoint of the shard that owns it."""
+        return read_fragment(self.fragment_file(fragment_index), self.info(fragment_index))
+
+    def fragment_file(self, fragment_index: int) -> Path:
+        """Return the file of a fragment. Raise ``DiLoCoError`` if only a shard on another host has it."""
+        path = fragment_path(self.checkpoint.path, fragment_index)
+        if (shard := owner_of(fragment_index, self.run_spec.config.syncer_shards)) and not path.exists():
+            path = fragment_path(self._shard_checkpoint(shard), fragment_index)
+        return path
+
+    def _shard_checkpoint(self, shard_index: int) -> Path:
+        own = self.checkpoint.path
+        path = own.parent.parent / "shards" / str(shard_index) / own.parent.name / own.name
+        if not path.exists():
+            step = fallback_step(RunDirectory(own.parent.parent, create=False))
+            fallback = (
+                ""
+                if step is None
+                else f" If the shard's directory is lost, use --checkpoint {step} (to branch, --at {step})."
+            )
+            raise DiLoCoError(
+                f"The checkpoint {own.name} of syncer shard {shard_index} is not in {path.parent}. Copy it there from "
+                "the shard's host, choose another checkpoint, or stop the coordinator with Ctrl-C while all shards "
+                f"are running: it then collects every fragment.{fallback}"
+            )
+        if path not in self._verified:
+            load_checkpoint(path)
+            self._verified.add(path)
+        return path
+
+    @property
+    def constants(self) -> dict[str, Tensor]:
+        """Frozen parameters and persistent buffers by name."""
+        return self.checkpoint.load("constants")
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the global parameters of this checkpoint, keyed by parameter name."""
+        return dict(self.lazy_tensors())
+
+    def lazy_tensors(self) -> PublishedTensors:
+        """Like :meth:`tensors`, but read each tensor when it is looked up."""
+        return PublishedTensors(
+            self.run_spec.layout, lambda index: load_tensors(self.fragment_file(index))["published"]
+        )
+
+    def with_spec(self, run_spec: RunSpec) -> SavedRun:
+        """Return this checkpoint as part of a run of another length. Its files are not changed."""
+        data = copy.deepcopy(self.facts.data)
+        for dataset in data.datasets.values():
+            dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
+        return SavedRun(self.checkpoint, run_spec, replace(self.facts, data=data))
+
+    @property
+    def meta(self) -> dict[str, Any]:
+        """The metadata that stores :attr:`run_spec` and :attr:`facts`."""
+        return {**self.checkpoint.meta, "terms": self.run_spec.to_dict(), "facts": msgspec.to_builtins(self.facts)}
+
+    def commit(self) -> SavedRun:
+        """Atomically replace the checkpoint's metadata on disk with :attr:`meta`."""
+        return replace(self, checkpoint=replace_meta(self.checkpoint, self.meta))
+
+    def includes(self, merge: events.Round) -> bool:
+        """Return whether a merge that the tape records after the start of this checkpoint is part of its weights."""
+        return merge.version <= Version(*self.checkpoint.meta["fragments"][merge.fragment_index]["version"])
+
+    def later_events(self, tape: Path) -> Iterator[events.Event]:
+        """Yield the events that were recorded after this checkpoint was started."""
+        return read_events(tape, self.facts.tape_bytes) if tape_exists(tape) else iter(())
+
+    def history(self, tape: Path) -> History:
+        """Read the events after this checkpoint from the tape."""
+        facts = self.facts
+        gone_learners = set(facts.gone_learners or ())
+        # In format 3, an unfinished run without known learners had been rolled back, so its learners had not left.
+        if facts.gone_learners is None and (facts.known_learners or facts.final):
+            gone_learners = {account["learner_id"] for account in facts.accounts} - set(facts.known_learners)
+        history = History(
+            known_learners=set(facts.known_learners),
+            gone_learners=gone_learners,
+            incarnation=facts.incarnation,
+            started=facts.started,
+            final=facts.final,
+            num_restarts=facts.num_restarts,
+            is_running=facts.is_running,
+            ancestry=facts.ancestry,
+            lost_until=facts.lost_until,
+        )
+        return history.read(self.later_events(tape))
+
+    def history_in(self, directory: RunDirectory) -> History:
+        """Like :meth:`history`, but also find the ancestry of a run from before format 4."""
+        history = self.history(directory.tape)
+        return history if history.ancestry.run_id else replace(history, ancestry=self.ancestry_in(directory))
+
+    def ancestry_in(self, directory: RunDirectory) -> Ancestry:
+        """Return this checkpoint's ancestry. Before format 4, only the directory knew the id and the last rollback."""
+        ancestry = self.facts.ancestry
+        if ancestry.run_id:
+            return ancestry
+        with contextlib.suppress(OSError):  # a full disk must not prevent a resume
+            ancestry = ancestry._replace(run_id=directory.read_or_make_run_id())
+        if not ancestry.forks and (last := last_rollback(directory)).number:
+            ancestry = ancestry._replace(forks=(Fork("rollback", ancestry.run_id, last.outer_step, last.number),))
+        return ancestry
+
+    def counts_lost_merges(self, tape: Path) -> bool:
+        """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
+
+        This can happen if a shard was unavailable when the checkpoint was taken and its journal was lost afterwards.
+        The statistics can only be counted again if no part of the tape was deleted.
+        """
+        return is_intact(tape) and any(
+            fragment.adopted.outer_step < version.outer_step
+            for event in read_events(tape, self.facts.tape_bytes)
+            if isinstance(event, events.Recovered)
+            for fragment, version in zip(event.fragments, self.versions, strict=True)
+        )
+
+    def restore(
+        self, state: GlobalState, history: History, journal: Path
+    ) -> tuple[list[events.Round], list[events.Round]]:
+        """Load the checkpoint into ``state``, replay the journal, and return the restored and the lost merges.
+
+        If a journal entry is missing or corrupted, that merge and all later merges of the same fragment are lost.
+        """
+        for index in range(state.layout.num_fragments):
+            if index in state.remote:
+                state.describe(index, self.info(index))
+            else:
+                state.load_fragment(index, self.fragment(index))
+        replay_journal(journal, state, map(journal_entry, history.merges))
+        merged = [line for line in history.merges if line.version <= state.versions[line.fragment_index]]
+        return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
+
+
+def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
+    """Exempt the first checkpoint after each multiple of ``save_every`` from regular pruning."""
+    every = config.save_every
+    name = step_name(outer_step)
+    if every and outer_step // every > max(checkpoints_by_step(directory.joint), default=0) // every:
+        link_tree(directory.checkpoints / name, directory.joint / name)
+        prune_checkpoints(directory.joint, config.keep_checkpoints)
+
+
+def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
+    """Load the checkpoint at ``outer_step``. Raise ``ConfigError`` if missing, or ``DiLoCoError`` if damaged."""
+    paths = all_checkpoints(directory)
+    if outer_step not in paths:
+        available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
+        raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {available}.")
+    return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
+
+
+def archive_newer_checkpoints(
+    directory: RunDirectory, outer_step: int, source: Path | None = None, *, with_journal: bool = True
+) -> None:
+    """Archive the checkpoints after ``outer_step``, so that a restart loads ``source``, a checkpoint of that step."""
+    source = source or all_checkpoints(directory)[outer_step]
+    if source != (target := directory.checkpoints / source.name):  # where a restart looks first
+        shutil.rmtree(target, ignore_errors=True)
+        link_tree(source, target)
+    journal = [directory.journal] if with_journal else []
+    for kind in (*directory.checkpoint_kinds, *journal):
+        for step, path in checkpoints_by_step(kind).items():
+            if step > outer_step:
+                archived = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
+                archived.parent.mkdir(parents=True, exist_ok=True)
+                path.rename(archived)
+
+
+def latest_run(directory: RunDirectory) -> SavedRun | None:
+    """Load the latest intact checkpoint, if any. Raise ``DiLoCoError`` if all are damaged or incompatible."""
+    found = latest_checkpoint(directory.checkpoints, directory.hourly, directory.joint, directory.fallback)
+    return None if found is None else SavedRun.from_checkpoint(found)
+
+
+def read_history(tape: Path, first_byte: int = 0) -> History:
+    """Read a run's history from the tape alone, without a checkpoint."""
+    return History(set(), set(), incarnation=0).read(read_events(tape, first_byte) if tape_exists(tape) else ())
+
+
+@dataclass
+class History:
+    """The run's state, reconstructed from a checkpoint and later tape events."""
+
+    known_learners: set[int]  # joined and have not left permanently
+    gone_learners: set[int]  # left permanently
+    incarnation: int  # of the last syncer
+    started: bool = False  # training has started
+    final: bool = False  # the checkpoint holds the final parameters
+    finished: bool = False  # the run ended and the syncer shut down cleanly
+    processes: dict[int, str] = field(default_factory=dict)  # each learner's latest incarnation
+    merges: list[events.Round] = field(default_factory=list)  # excluding those that a recovery lost
+    evaluations: list[Evaluation] = field(default_factory=list)
+    num_restarts: int = 0  # of the syncer, after it died
+    is_running: bool = False  # the last syncer did not shut down
+    ancestry: Ancestry = field(default_factory=Ancestry)
+    lost_until: int = 0  # see Facts
+
+    def read(self, lines: Iterable[events.Event | events.Line]) -> History:
+        for event in events.as_events(lines):
+            match event:
+                case events.Start():
+                    self.incarnation = event.incarnation
+                    self.num_restarts += self.is_running
+                    self.is_running = True
+                    # A syncer that waits for an extension has not reopened the run until it rewrites the checkpoint.
+                    self.finished = self.finished and self.final
+                case events.Join():
+                    self.known_learners.add(event.learner_id)
+                    self.gone_learners.discard(event.learner_id)
+                    self.processes[event.learner_id] = event.incarnation
+                case events.Leave(for_good=True):
+                    self.known_learners.discard(event.learner_id)
+                    self.gone_learners.add(event.learner_id)
+                case events.Round():
+                    self.merges.append(event)
+                    self.started = True
+                case events.Evaluation():
+                    self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score))
+                case events.Recovered():  # drop merges newer than the recovered versions
+                    adopted = [fragment.adopted for fragment in event.fragments]
+                    self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
+                    self.lost_until = event.lost_until
+                    if event.ancestry is not None:
+                        self._adopt(event.ancestry)
+                case events.Finish():
+                    self.finished = not event.stopped
+                    self.is_running = False
+        return self
+
+    def _adopt(self, ancestry: Ancestry) -> None:
+        """Take over forks that the checkpoint lacks, which happens if the base checkpoint after it is damaged."""
+        for fork in ancestry.forks[len(self.ancestry.forks) :]:
+            if fork.kind == "rollback" and fork.incarnation == self.incarnation:
+                self.known_learners, self.gone_learners = set(), set()
+                self.evaluations = [one for one in self.evaluations if one.outer_step <= fork.outer_step]
+                self.final = self.finished = False
+        if ancestry.first_incarnation >= self.ancestry.first_incarnation:
+            self.ancestry = ancestry
+
+    @property
+    def next_incarnation(self) -> int:
+        """The sequence number of the next syncer process."""
+        return max(self.incarnation + 1, self.ancestry.first_incarnation)
+
+    @property
+    def ended(self) -> bool:
+        """Whether the run has ended, either because training completed or because all learners left permanently."""
+        return self.final or (self.started and bool(self.gone_learners) and not self.known_learners)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

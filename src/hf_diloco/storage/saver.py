@@ -1,0 +1,177 @@
+"""Writes the coordinator's checkpoints in a background thread."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import queue
+import shutil
+import threading
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.checkpoint import prune_checkpoints
+from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
+from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import Journal, prune_journal
+from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, keep_as_hourly, release_fallback
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import Facts, keep_for_rollback, save_run
+from hf_diloco.storage.tape import Tape
+
+logger = logging.getLogger(__name__)
+
+_WARN_EVERY_SECONDS = 30.0
+_RETRY_SECONDS = 10.0
+_FINAL_RETRY_SECONDS = 1.0
+_PAUSE_PER_WRITE = 9  # by default, so that checkpoints take a tenth of the time
+JOURNAL_BYTES_A_PARAMETER = 8  # the size of two fp32 copies
+_MIN_JOURNAL_BYTES = 64 << 20  # less replays in a moment, so a checkpoint would cost more than it saves
+
+Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
+
+
+def max_journal_bytes(num_parameters: float) -> float:
+    """Return the size of a journal above which a checkpoint is due."""
+    return max(JOURNAL_BYTES_A_PARAMETER * num_parameters, _MIN_JOURNAL_BYTES)
+
+
+def checkpoint_pause_seconds(config: SyncerConfig, write_seconds: float) -> float:
+    """Return the time from the end of a checkpoint that took ``write_seconds`` to the start of the next one."""
+    if isinstance(config.checkpoint_every_seconds, DefaultNumber):
+        return max(config.checkpoint_every_seconds, _PAUSE_PER_WRITE * write_seconds)
+    return config.checkpoint_every_seconds
+
+
+class Saver:
+    """Writes checkpoints in the background, one at a time. Must only be used from the event loop thread."""
+
+    def __init__(
+        self,
+        run_directory: RunDirectory,
+        run_spec: RunSpec,
+        state: GlobalState,
+        initial_model: InitialModel,
+        journal: Journal,
+        earlier: Path | None = None,
+    ) -> None:
+        self._directory = run_directory
+        self._run_spec = run_spec
+        self._state = state
+        self._initial_model = initial_model
+        self._journal = journal
+        self._earlier = earlier
+        self._results: queue.SimpleQueue[Path | Exception] = queue.SimpleQueue()
+        self._last_step = 0  # of the last checkpoint that was started
+        self._began_at = 0.0
+        self._thread: threading.Thread | None = None
+        self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a checkpoint is being written or its result has not been collected."""
+        return self._thread is not None
+
+    @property
+    def is_hourly_due(self) -> bool:
+        """Whether the next checkpoint should be kept for the rollback window."""
+        return is_hourly_due(self._directory, self._run_spec.config.rollback_window_seconds)
+
+    def is_due(self, now: float) -> bool:
+        """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size."""
+        return (
+            now >= self.due_at
+            or self._has_passed_save_every()
+            or self._journal.size_bytes > max_journal_bytes(self._state.num_owned_parameters)
+        )
+
+    def _has_passed_save_every(self) -> bool:
+        every = self._run_spec.config.save_every
+        total_steps = self._run_spec.config.total_steps
+        if every is None or total_steps is None:
+            return False
+        step = min(max(version.outer_step for version in self._state.versions), total_steps)
+        return step // every > self._last_step // every
+
+    def begin(self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False) -> None:
+        """Start writing a checkpoint in the background. The previous one must have finished."""
+        assert self._thread is None
+        self._last_step = facts.outer_step
+        self._began_at = time.monotonic()
+        self._journal.begin(facts.outer_step)
+        self._thread = threading.Thread(
+            target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True
+        )
+        self._thread.start()
+
+    def result(self, *, wait: bool = False) -> Path | None:
+        """Return the path of the finished background checkpoint, if any. If it failed, schedule a retry and raise."""
+        if self._thread is None:
+            return None
+        while wait and self._thread.is_alive():
+            self._thread.join(_WARN_EVERY_SECONDS)
+            if self._thread.is_alive():
+                logger.warning("[syncer] Waiting for a checkpoint in %s.", self._directory.checkpoints)
+        try:
+            result = self._results.get_nowait()
+        except queue.Empty:
+            return None
+        self._thread.join()
+        self._thread = None
+        config, now = self._run_spec.config, time.monotonic()
+        write_seconds = now - self._began_at
+        if isinstance(result, Exception):
+            self.due_at = now + min(max(_RETRY_SECONDS, write_seconds), checkpoint_pause_seconds(config, write_seconds))
+            raise result
+        self.due_at = now + checkpoint_pause_seconds(config, write_seconds)
+        self._earlier = result
+        return result
+
+    def write_now(self, facts: Facts, tape: Tape, remote: Remote = dict) -> Path:
+        """Write a checkpoint synchronously, retrying on failure. Raise ``DiLoCoError`` if stopped while retrying."""
+        with contextlib.suppress(DiLoCoError):  # this checkpoint supersedes the one in progress
+            self.result(wait=True)
+        warn_at = 0.0
+        while True:
+            try:
+                self._earlier = self._write(facts, remote)
+                return self._earlier
+            except DiLoCoError as error:
+                if tape.stopping.is_set():
+                    raise
+                if time.monotonic() >= warn_at:
+                    tape.warn(f"{error} Retrying until it succeeds. Learners are waiting.")
+                    warn_at = time.monotonic() + _WARN_EVERY_SECONDS
+                tape.stopping.wait(_FINAL_RETRY_SECONDS)
+
+    def _work(self, facts: Facts, remote: Remote, is_hourly: bool) -> None:
+        try:
+            self._results.put(self._write(facts, remote, is_hourly))
+        except DiLoCoError as error:
+            self._results.put(error)
+
+    def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False) -> Path:
+        directory = self._directory.checkpoints
+        try:
+            if self._state.remote and self._earlier is not None:
+                keep_as_fallback(self._directory, self._earlier)
+            path = save_run(
+                directory, self._run_spec, self._state, self._initial_model, facts, earlier=self._earlier, remote=remote
+            )
+            shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
+            keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config)
+            if is_hourly:
+                keep_as_hourly(self._directory, path)
+            release_fallback(self._directory, path)
+            prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
+            prune_journal(self._directory.journal, directory, self._state.num_owned_parameters)
+        except DiLoCoError:
+            raise
+        except Exception as error:  # a failed checkpoint must not end the run
+            raise DiLoCoError(f"The checkpoint could not be written: {error!r}") from error
+        return path

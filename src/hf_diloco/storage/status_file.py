@@ -1,0 +1,216 @@
+"""Defines the run status and its file, ``status.json``, which the syncer rewrites once a second.
+
+Field names are the JSON keys. Numeric fields are also exported as metrics, with their description as the help text.
+Every field has a default, so that status files written by other releases can still be read.
+"""
+
+import json
+import os
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+from msgspec import Meta, Struct, field
+
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.overlap.estimate import Overlap
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.files import flush
+
+NAME = "status.json"
+NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
+OVER = ("finished", "stopped")  # states after which the status no longer changes
+_SILENT_SECONDS = 10.0
+_LIVE_VALUES = ("ends_in_seconds", "bytes_received_per_second", "bytes_sent_per_second", "tokens_per_second")
+_OMITTED_IF_NONE = ("learners_needed", "learners_here", "host", "pid", "time", "written_at")
+
+
+def _help(text: str) -> Meta:
+    return Meta(description=text)
+
+
+class Tokens(NamedTuple):
+    """What became of the tokens that a run has trained on, averaged over all fragments. Each is counted once."""
+
+    merged: float  # part of the global model
+    pending: float  # held by a learner until its next merges
+    lost: float  # by a failure
+    undone: float = 0.0  # merged, and then discarded by a rollback
+
+
+class LearnerStatus(Struct, kw_only=True):
+    """Status of one learner. Token counts are cumulative across restarts."""
+
+    learner_id: int = 0
+    state: str = ""  # joining, training, idle, finished, absent (disconnected), left (exited gracefully) or unknown
+    finished: Annotated[bool | None, _help("Whether the learner completed its training.")] = None
+    note: str = ""  # why it is not being merged
+    host: str = ""
+    global_step: Annotated[int | None, _help("Global step that the learner has reached.")] = None
+    steps: Annotated[int, _help("Inner steps of the learner's current process.")] = 0
+    loss: Annotated[float | None, _help("Latest training loss.")] = None
+    tokens_trained: Annotated[int, _help("Tokens trained on.")] = 0
+    tokens_merged: Annotated[int, _help("Tokens merged into the global model, averaged over fragments.")] = 0
+    tokens_lost: Annotated[int, _help("Tokens that will never be merged.")] = 0
+    tokens_overwritten: Annotated[int, _help("Lost tokens whose progress a merged fragment overwrote.")] = 0
+    restarts: Annotated[int, _help("Restarts of the learner.")] = 0
+    updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
+    updates_refused: Annotated[int, _help("Updates rejected as invalid or faulty.")] = 0
+    resets: Annotated[int, _help("Resets to the global parameters because of a fault.")] = 0
+    evicted: Annotated[bool, _help("Whether the learner is evicted, as faulty or by the user.")] = False
+    tokens_per_second: Annotated[float | None, _help("Training throughput over the last two minutes.")] = None
+    computing: Annotated[float | None, _help("Fraction of time not spent on synchronization.")] = None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the learner is connected to the syncer."""
+        return self.state not in ("absent", "left")
+
+
+class Status(Struct, kw_only=True):
+    """Status of a run. An empty ``Status()`` is falsy and means that no status has been written yet."""
+
+    version: str | None = None  # of hf-diloco on the syncer
+    address: str = ""
+    state: str = ""  # waiting, training, no learners, finishing, finished or stopped
+    seconds: Annotated[float, _help("Uptime of the syncer process in seconds.")] = 0.0
+    syncer_restarts: Annotated[int, _help("Restarts of the syncer.")] = 0
+    outer_step: Annotated[int, _help("Global step of the run.")] = 0
+    total_steps: Annotated[int | None, _help("Global step at which the run ends.")] = None
+    ends_in_seconds: Annotated[float | None, _help("Estimated time remaining in seconds.")] = None
+    sync_every: Annotated[int | None, _help("Configured steps between two merges of a fragment.")] = None
+    effective_sync_every: Annotated[float | None, _help("Measured steps between two merges of a fragment.")] = None
+    bottleneck: str | None = None  # cpu, disk or network, while merges are less frequent than configured
+    syncer_cpu_busy: Annotated[float | None, _help("CPU utilization of the busiest shard, from 0 to 1.")] = None
+    syncer_disk_busy: Annotated[float | None, _help("Fraction of time that the busiest shard's disk is busy.")] = None
+    num_shards: Annotated[int | None, _help("Data shards for shard_dataset.")] = None
+    num_fragments: Annotated[int | None, _help("Fragments that the model is split into.")] = None
+    syncer_shards: Annotated[int, _help("Processes that the syncer is split into.")] = 1
+    wire_format: str | None = None
+    offers_rpc: bool | None = None
+    unavailable_shards: list[int] = field(default_factory=list)  # disconnected or restoring; their fragments wait
+    model_bytes: Annotated[int | None, _help("Size of the trainable parameters in fp32.")] = None
+    learners_needed: Annotated[int | None, _help("Learners needed to start or merge, while waiting.")] = None
+    learners_here: Annotated[int | None, _help("Learners that are ready, while waiting.")] = None
+    starts_in_seconds: Annotated[float | None, _help("Seconds until the run starts without missing learners.")] = None
+    merges: Annotated[int, _help("Fragment merges so far.")] = 0
+    last_participants: list[int] = field(default_factory=list)
+    mean_participants: Annotated[float | None, _help("Mean number of learners per merge.")] = None
+    bytes_received: Annotated[int, _help("Payload bytes received by the syncer.")] = 0
+    bytes_sent: Annotated[int, _help("Payload bytes sent by the syncer.")] = 0
+    bytes_received_per_second: Annotated[float | None, _help("Inbound bandwidth over the last two minutes.")] = None
+    bytes_sent_per_second: Annotated[float | None, _help("Outbound bandwidth over the last two minutes.")] = None
+    eval_every: Annotated[int | None, _help("Steps between evaluations of the global model.")] = None
+    eval_loss: Annotated[float | None, _help("Latest evaluation loss of the global model.")] = None
+    evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
+    best_evaluation: tuple[int, float] | None = None
+    mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
+    mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None
+    mirror_error: str | None = None  # why the last upload failed
+    coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
+    overlap: Overlap | None = None  # measured on a sample of the trained examples
+    learners: list[LearnerStatus] = field(default_factory=list)
+    departed_learners: Annotated[int, _help("Learners that left long ago and are no longer listed.")] = 0
+    departed_tokens_trained: Annotated[int, _help("Tokens that those learners trained on.")] = 0
+    departed_tokens_merged: Annotated[int, _help("Tokens of those learners that were merged.")] = 0
+    tokens_planned: Annotated[int | None, _help("Estimated tokens if every learner takes every step.")] = None
+    tokens_undone: Annotated[int, _help("Merged tokens that rollbacks have discarded.")] = 0
+    host: str | None = None
+    pid: int | None = None
+    time: Annotated[float | None, _help("Unix time of this status.")] = None
+    written_at: Annotated[float | None, _help("Unix time of the last status of an unresponsive syncer.")] = None
+    participation: Annotated[float | None, _help("Share of the training learners that recent merges included.")] = None
+    participation_warning: str | None = None  # the cause and the remedy, if the share since the syncer started is low
+    loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the merge interval exceeds ``sync_every``, with a 10% tolerance for measurement error."""
+        return bool(self.sync_every and (self.effective_sync_every or 0) > 1.1 * self.sync_every)
+
+    @property
+    def tokens(self) -> Tokens:
+        """The token counts of the whole run, which the status, the summary and the report show."""
+        merged = self.departed_tokens_merged + sum(row.tokens_merged for row in self.learners)
+        trained = self.departed_tokens_trained + sum(row.tokens_trained for row in self.learners)
+        lost = max(self.departed_tokens_trained - self.departed_tokens_merged, 0)
+        lost += sum(row.tokens_lost for row in self.learners)
+        return Tokens(merged, max(trained - merged - lost, 0), lost, self.tokens_undone)
+
+    def __bool__(self) -> bool:
+        return self != Status()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the status as a JSON-serializable dict."""
+        values: dict[str, Any] = msgspec.to_builtins(self, enc_hook=int)  # default settings are a subclass of int
+        if self.state != "waiting" and self.starts_in_seconds is None:
+            del values["starts_in_seconds"]
+        return {name: value for name, value in values.items() if value is not None or name not in _OMITTED_IF_NONE}
+
+
+StatusLike = Status | Mapping[str, Any]
+
+
+def as_status(values: StatusLike) -> Status:
+    """Convert a dict to a :class:`Status` if needed. Raise ``DiLoCoError`` if it is invalid."""
+    try:
+        return msgspec.convert(values, Status)
+    except msgspec.ValidationError as error:
+        raise DiLoCoError(f"The status of the run cannot be read: {error}") from None
+
+
+def write_status(path: Path, status: Mapping[str, Any]) -> None:
+    """Write the status file atomically, adding the current host, process ID and time."""
+    temporary = path.with_suffix(".tmp")
+    temporary.write_text(json.dumps({**status, "host": os.uname().nodename, "pid": os.getpid(), "time": time.time()}))
+    if status.get("state") in OVER:  # no later status would replace one that a power failure has emptied
+        flush(temporary)
+    temporary.replace(path)
+
+
+def load_status(path: Path) -> dict[str, Any]:
+    """Load and validate the status file, and return it as a dict.
+
+    If the syncer has died or has not updated the file recently, ``state`` is changed to say so and ``written_at`` is
+    added. If the syncer is not running, outdated throughput values and learner states are also reset.
+
+    Raises:
+        OSError: If the file cannot be read.
+        ValueError: If the file does not contain a valid status.
+    """
+    with path.open(encoding="utf-8") as file:
+        values: dict[str, Any] = json.load(file)
+        written_at = os.fstat(file.fileno()).st_mtime
+    try:
+        status = msgspec.convert(values, Status)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"{path}: {error}") from None
+    if status.state not in OVER:
+        if status.host == os.uname().nodename and status.pid and not _is_running(status.pid):
+            values |= {"state": NO_SYNCER, "written_at": written_at}
+        elif time.time() - written_at > _SILENT_SECONDS:
+            values |= {"state": SILENT, "written_at": written_at}
+    return without_live_values(values)
+
+
+def without_live_values(values: dict[str, Any]) -> dict[str, Any]:
+    """If the syncer is not running, reset the throughput values and learner states of a status in place."""
+    if values.get("state") in ("stopped", NO_SYNCER, SILENT):
+        values |= {name: None for name in _LIVE_VALUES if name in values}
+        for learner in values.get("learners", ()):
+            learner |= {name: None for name in _LIVE_VALUES if name in learner}
+            if learner.get("state") in ("joining", "training", "idle"):
+                learner |= {"state": "unknown" if values["state"] == SILENT else "absent", "note": ""}
+    return values
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, OverflowError):
+        return False
+    except PermissionError:  # it belongs to another user
+        pass
+    return True

@@ -1,0 +1,387 @@
+"""Assigns training examples to learners and tracks which examples have been trained on."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.bookmark import read_bookmark
+from hf_diloco.data.leases.catalog import digest_of
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.ledger import DataLedger
+from hf_diloco.data.leases.matching import changes, matched
+from hf_diloco.data.leases.state import DataState
+from hf_diloco.errors import MessageError
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
+from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.storage import events
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.data.bad_data import BadData
+
+logger = logging.getLogger(__name__)
+
+_ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
+
+
+class Distribution:
+    """Assigns training data to learners, if the first learner enabled data distribution.
+
+    Every change to the assignments is recorded on the event tape, so they can be recovered together with the merges.
+    """
+
+    def __init__(self, run_spec: RunSpec, links: SyncerLinks, tape: Tape, directory: Path | None = None) -> None:
+        self._run_spec = run_spec
+        self._links = links
+        self._tape = tape
+        self._ledger = DataLedger(run_spec.config)
+        self._bad_data = BadData(run_spec, links, tape, directory)
+        self._estimated_at = -math.inf
+
+    def snapshot(self) -> DataState:
+        """Return a copy of the data assignment state to store in a checkpoint."""
+        return copy.deepcopy(self._ledger.state)
+
+    def restore(self, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
+        """Restore the data assignments from a checkpoint and replay later events, skipping merges that were lost."""
+        self._ledger = replay_data(self._run_spec.config, state, since, merges)
+        self._bad_data.on_restored(self._ledger)
+
+    def recount(self, tape: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
+        """Build the data assignments again from the whole tape, skipping merges that were lost."""
+        self.restore(DataState(), _since_last_beginning(tape), merges)
+
+    def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
+        """Return an error message if a learner's data does not match the run, otherwise ``None``."""
+        spec = hello.data
+        state = self._ledger.state
+        num_epochs = self._run_spec.num_epochs
+        if num_epochs is not None and (spec is None or spec.num_epochs is None):
+            return (
+                f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
+                "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
+                "setting."
+            )
+        if spec is None or self._bad_data.stop_reason:
+            return self._bad_data.stop_reason
+        spec = self._as_stored(spec)
+        if known := state.datasets.get(spec.dataset):
+            if spec.order != known.spec.order:
+                return (
+                    f"This learner samples the training set in the order {spec.order!r}, but the run uses "
+                    f"{known.spec.order!r}. Use the same sampler on every learner."
+                )
+            if num_epochs is not None and spec.num_epochs != known.spec.num_epochs:
+                return (
+                    f"This learner is set to train {spec.num_epochs:g} epochs, but the run trains "
+                    f"{known.spec.num_epochs:g}. Set the same number of epochs, or start a new run."
+                )
+        elif num_epochs is not None and (change := self._describe_change(learner_id, spec)):
+            return (
+                f"{change} Its epochs cannot be resumed. Restore the data and seed any split or shuffle, or start a "
+                "new run. To add data to this run, use a new learner id."
+            )
+        return None
+
+    def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
+        """Register a learner and return its data plan, or ``None`` if it does not use data distribution."""
+        if hello.data is None or self._run_spec.hello.data is None:
+            return None
+        # A run that starts from checkpoints learns the position in each partition from its first reader.
+        is_new = learner_id not in self._ledger.state.readers
+        keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
+        spec = self._as_stored(hello.data)._replace(
+            num_epochs=self._run_spec.num_epochs and hello.data.num_epochs, start=hello.data.start if keeps_start else 0
+        )
+        if not _is_valid(spec):
+            raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
+        if (
+            spec.start
+            and not hello.bookmark
+            and spec.dataset not in self._ledger.state.datasets
+            and self._has_few_files(spec)
+        ):
+            # The position in such a checkpoint counts examples in the order of the script.
+            spec = self._as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
+        bookmark = ""
+        if spec.dataset not in self._ledger.state.datasets:
+            if change := self._describe_change(learner_id, spec):
+                self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
+            bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
+        if bookmark:
+            _start_from(self._ledger, bookmark, spec)
+            spec = self._as_stored(spec)
+        if spec.shards is not None:
+            spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
+        plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
+        if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
+            plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
+        self._tape.record(
+            events.DataJoin(
+                learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark
+            )
+        )
+        others = [who for who in self._ledger.state.datasets[spec.dataset].learner_ids if who != learner_id]
+        if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
+            self._tape.warn(warning, sorted([*others, learner_id]))
+        case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
+        logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
+        self._bad_data.skip_confirmed(self._ledger)
+        return plan
+
+    def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
+        """Record which examples a learner has trained on and assign more on request. Return the updated message."""
+        reader = self._ledger.state.readers.get(learner_id)
+        if reader is None:
+            raise MessageError("This learner reports training data, but joined without a dataset.")
+        num_known = reader.num_records
+        held = tuple(reader.held)
+        num_unmerged = len(reader.unmerged)
+        data = self._ledger.state.datasets[reader.dataset]
+        was_consistent = data.is_consistent
+        self._ledger.record(learner_id, message)
+        self._bad_data.on_report(self._ledger, learner_id, message)
+        if was_consistent and not data.is_consistent:
+            self._tape.warn(
+                f"Learner {learner_id} read other examples than an earlier reader at the same positions, so some may "
+                "be repeated or missed, and coverage is unknown. Seed every random choice in the dataset.",
+                [learner_id],
+            )
+        lease = None
+        if isinstance(message, ms.DataRequest):
+            lease = self._ledger.lease(learner_id, message, rounds.members, now)
+            self._bad_data.skip_confirmed(self._ledger)
+            message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
+            is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
+            if is_due and message.steps and self._run_spec.num_epochs is not None:
+                self._estimated_at = now
+                self._estimate_length(rounds, message.global_step)
+        is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
+        if is_new or message.epoch_ends:
+            first = max(num_known, message.first_record)
+            report = ms.DataReport(
+                first_record=first,
+                steps=message.steps[first - message.first_record :],
+                held=None if message.held is None else tuple(reader.held),
+                epoch_ends=message.epoch_ends,
+                is_settled=message.is_settled,
+            )
+            self._tape.record(events.Data(learner_id=learner_id, report=report))
+        if lease is not None:
+            self._links.send([learner_id], lease)
+        return message
+
+    def revoke(self, learner_id: int) -> None:
+        """Let other learners lease the data of a learner that hangs."""
+        self._ledger.revoke(learner_id)
+
+    def rejected(self, learner_id: int) -> None:
+        """Exclude the steps of a rejected update from the run's progress."""
+        self._ledger.rejected(learner_id)
+
+    def coverage(self) -> tuple[Coverage, ...]:
+        """Return how much of each dataset has been trained on, or an empty tuple if data distribution is disabled."""
+        return self._ledger.coverage()
+
+    def end_at(self, global_step: int) -> None:
+        """Replace the estimated ``total_steps`` with the actual final step once all epochs have been completed.
+
+        The two can differ because the estimate is based on the fastest learner, whereas with a quorum above 1 the
+        global step advances at the speed of a slower learner.
+        """
+        if self._run_spec.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
+            self._run_spec.config = replace(self._run_spec.config, total_steps=max(global_step, 1))
+
+    def warn_if_unread(self) -> None:
+        """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""
+        coverage = self.coverage()
+        unread = [one for one in coverage if one.num_unread]
+        was_repeated = any(
+            one.num_examples is not None and one.num_trained > one.num_examples - (one.num_unread or 0)
+            for one in coverage
+        )
+        if unread and (was_repeated or self._run_spec.num_epochs is not None):
+            learner_ids = sorted({who for one in unread for who in one.learner_ids})
+            repeats = "" if self._run_spec.num_epochs else ", while other examples were trained on more than once"
+            self._tape.warn(
+                f"{sum(one.num_unread or 0 for one in unread):,} examples of learners {learner_ids} were left unread"
+                f"{repeats}. To cover all data, give every learner the whole dataset, set the length in epochs, and "
+                "keep at least one learner running to the end.",
+                learner_ids,
+            )
+
+    def _as_stored(self, spec: DataSpec) -> DataSpec:
+        """Name a learner's dataset as the ledger does, and keep its files only if it is leased by file."""
+        datasets = self._ledger.state.datasets
+        for name in (spec.alias, spec.dataset):  # the alias is the fingerprint of an earlier release
+            if name in datasets and datasets[name].catalog is None:
+                return spec._replace(dataset=name, shards=None)
+        if spec.shards is None:
+            return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
+        for name, data in datasets.items():
+            if data.catalog is not None and (files := matched(data.catalog, spec.shards)):
+                return spec._replace(dataset=name, shards=files)
+        name = f"{spec.dataset}-{len(datasets)}" if spec.dataset in datasets else spec.dataset
+        return spec._replace(
+            dataset=name, shards=spec.shards._replace(digest=digest_of(spec.shards.keys), components=())
+        )
+
+    def _has_few_files(self, spec: DataSpec) -> bool:
+        """Return whether the readers would share the files of a stream, which makes reading it in order no worse."""
+        if spec.shards is None:
+            return False
+        num_readers = self._run_spec.config.expected_learners * spec.shards.num_readers
+        return sum(map(len, spec.shards.keys)) // KEY_LENGTH < 2 * num_readers
+
+    def _usable_bookmark(self, learner_id: int, bookmark: str, spec: DataSpec) -> str:
+        """Return the bookmark of a learner that resumes a stream of files, or warn that it does not fit."""
+        if spec.shards is None or not spec.start:
+            return ""
+        data = read_bookmark(bookmark, spec)
+        if data is not None and data.catalog is not None and matched(data.catalog, spec.shards):
+            return bookmark
+        self._tape.warn(
+            f"The checkpoint of learner {learner_id} holds no position for these files and this seed, so the "
+            "stream is read from its start, in a new order.",
+            [learner_id],
+        )
+        return ""
+
+    def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
+        """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
+        assert spec.shards is not None
+        files, data = spec.shards._replace(former_keys=()), self._ledger.state.datasets.get(spec.dataset)
+        if data is None or data.catalog is None:
+            return spec._replace(shards=files._replace(epochs=(0,) * len(files.keys)))
+        if data.catalog.knows(files.digest):
+            return spec._replace(shards=files if keeps_keys else files._replace(keys=("",) * len(files.keys)))
+        num_added, num_removed, num_moved = changes(data.catalog, files)
+        if num_added or num_removed:
+            moved = f" {num_moved:,} files moved to another source, where they are read again." if num_moved else ""
+            self._tape.warn(
+                f"Learner {learner_id} has {num_added:,} new files in its training stream, and {num_removed:,} were "
+                f"removed. The other files keep their positions.{moved}",
+                [learner_id],
+            )
+        epochs = dict(enumerate(self._ledger.file_epochs(spec.dataset)))
+        return spec._replace(shards=files._replace(epochs=tuple(epochs.get(one, 0) for one in files.component_numbers)))
+
+    def _epochs_given_as_steps(self, spec: DataSpec) -> str | None:
+        """Return a warning if ``max_steps`` seems to be derived from an epoch count that assumes a single learner.
+
+        Some frameworks, such as Axolotl, do this conversion, which makes N learners train N times as many epochs.
+        """
+        steps = self._run_spec.hello.total_steps
+        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.config.total_steps:
+            return None
+        if not steps or not spec.epoch_size:
+            return None
+        per_epoch = spec.epoch_size / spec.step_size
+        epochs = round(steps / per_epoch)
+        # With more epochs than steps per epoch, a match is likely to be a coincidence.
+        if not 1 <= epochs < per_epoch or not epochs * math.floor(per_epoch) <= steps <= epochs * math.ceil(per_epoch):
+            return None
+        return (
+            f"max_steps={steps} equals {epochs} epoch{'s' * (epochs > 1)} of one learner, but every learner takes up "
+            f"to that many steps, so N learners train up to N times as many epochs. To train {epochs} in total, start "
+            f"a new run with --epochs {epochs}."
+        )
+
+    def record_merge(self, merge: events.Round) -> None:
+        """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
+        _record_merge(self._ledger, merge)
+
+    def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
+        """Estimate ``total_steps`` of an epoch-based run from the learners that are currently training."""
+        step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
+        total_steps = max(step + self._ledger.steps_left(rounds.members), 1)
+        if total_steps != self._run_spec.config.total_steps:
+            self._run_spec.config = replace(self._run_spec.config, total_steps=total_steps)
+
+    def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
+        """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""
+        state = self._ledger.state
+        before = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
+        if before is None or not before.trained:
+            return None
+        return (
+            f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)})."
+        )
+
+
+def replay_data(
+    config: SyncerConfig, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]
+) -> DataLedger:
+    """Return the ledger of ``state`` after the events ``since``, of whose merges only ``merges`` count."""
+    ledger = DataLedger(config, copy.deepcopy(state))
+    kept = {(merge.fragment_index, merge.version) for merge in merges}
+    is_void = False
+    for event in since:
+        match event:
+            case events.Start():
+                ledger.on_restart()
+                is_void = False
+            case events.Round() if (event.fragment_index, event.version) in kept:
+                _record_merge(ledger, event)
+            case events.Round():  # lost or rolled back, which also voids this syncer's later data events
+                is_void = True
+            case events.Extended():  # only seen when the whole tape is read again
+                for dataset in ledger.state.datasets.values():
+                    dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
+            case events.DataJoin():
+                if event.bookmark and event.spec.dataset not in ledger.state.datasets:
+                    _start_from(ledger, event.bookmark, event.spec)
+                ledger.join(event.learner_id, event.incarnation, event.spec)
+            case events.Data() if not is_void and event.learner_id in ledger.state.readers:
+                ledger.record(event.learner_id, event.report)
+            case events.Quarantined() if event.item.dataset in ledger.state.datasets:
+                ledger.skip(event.item)
+    ledger.on_restart()
+    return ledger
+
+
+def _since_last_beginning(tape: Iterable[events.Event]) -> Iterator[events.Event]:
+    """Omit the events of beginnings that were abandoned, whose learners may have had other positions in the data."""
+    remaining = iter(tape)
+    before_first_merge: list[events.Event] = []
+    for event in remaining:
+        if isinstance(event, events.Layout):
+            before_first_merge.clear()
+        before_first_merge.append(event)
+        if isinstance(event, events.Round):
+            break
+    return chain(before_first_merge, remaining)
+
+
+def _record_merge(ledger: DataLedger, merge: events.Round) -> None:
+    for one in merge.participants:
+        ledger.merged(one.learner_id, one.incarnation, merge.fragment_index, one.at_step, one.steps)
+
+
+def _start_from(ledger: DataLedger, bookmark: str, spec: DataSpec) -> None:
+    data = read_bookmark(bookmark, spec)
+    assert data is not None
+    ledger.adopt(data)
+
+
+def _is_valid(spec: DataSpec) -> bool:
+    if spec.shards is not None:
+        keys = spec.shards.keys
+        is_well_formed = all(one and len(one) % KEY_LENGTH == 0 for one in keys)
+        if not (is_well_formed and 0 < len(keys) <= MAX_COMPONENTS and spec.shards.num_readers > 0):
+            return False
+    has_size = spec.order == "stream" or (spec.epoch_size or 0) > 0
+    return has_size and spec.step_size > 0 and spec.num_copies > 0 and spec.block_size >= 0
+
+
+def _describe(spec: DataSpec) -> str:
+    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size:,} examples"
+    return f"{size}, fingerprint {spec.dataset}"

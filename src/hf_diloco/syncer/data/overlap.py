@@ -1,0 +1,73 @@
+"""Compares the examples that the learners train on, and warns if they overlap. See :mod:`hf_diloco.data.overlap`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.overlap.estimate import Overlap, estimate_overlap
+from hf_diloco.data.overlap.sample import TrainedSample
+from hf_diloco.errors import MessageError
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.tape import Tape
+
+_MEASURE_AFTER_SHARE = 1 / 16  # of the sample that is new; a measurement visits all of it
+
+
+class OverlapCheck:
+    """Keeps the run's sample of trained examples. It warns of unexplained overlap, and again whenever that doubles.
+
+    Args:
+        links: The connections to the learners.
+        tape: The event tape, which records the warnings.
+        coverage: A function that returns what the ledger knows about each dataset.
+
+    Attributes:
+        latest: The latest measurement, or None if no example has been reported.
+    """
+
+    def __init__(self, links: SyncerLinks, tape: Tape, coverage: Callable[[], Sequence[Coverage]]) -> None:
+        self.latest: Overlap | None = None
+        self._links = links
+        self._tape = tape
+        self._coverage = coverage
+        self._sample = TrainedSample()
+        self._num_unmeasured = 0
+        self._warned_share = 0.0
+
+    def snapshot(self) -> TrainedSample:
+        """Return a copy of the sample to store in a checkpoint."""
+        return _copy(self._sample)
+
+    def restore(self, sample: TrainedSample) -> None:
+        """Continue with the sample of a checkpoint. The user has already been warned of the overlap in it."""
+        self._sample = _copy(sample)
+        self.latest = estimate_overlap(sample, self._coverage())
+        self._warned_share = self.latest.unexplained if self.latest else 0.0
+
+    def take(self, learner_id: int, report: ms.TrainedExamples) -> None:
+        """Add a learner's report to the sample. Raise ``MessageError`` if it is invalid."""
+        if not report.digests or not all(0 <= digest < report.limit for digest in report.digests):
+            raise MessageError(f"A report of trained examples needs digests from 0 to its limit of {report.limit}.")
+        sample = self._sample
+        self._num_unmeasured += sample.add(learner_id, report.digests, report.limit)
+        others = [who for who in sample.verified if who != learner_id and who in sample.counts]
+        sample.verified = [*others, learner_id] if report.is_verified else others
+        if self._num_unmeasured > _MEASURE_AFTER_SHARE * sample.num_entries:
+            self.measure()
+
+    def measure(self) -> None:
+        """Update :attr:`latest`, and warn if needed."""
+        self._num_unmeasured = 0
+        overlap = self.latest = estimate_overlap(self._sample, self._coverage())
+        if overlap is not None and overlap.unexplained > 2 * self._warned_share:
+            self._warned_share = overlap.unexplained
+            self._tape.warn(overlap.warning(), overlap.learner_ids)
+            self._links.send(list(overlap.learner_ids), ms.Notice(text=overlap.warning()))
+
+
+def _copy(sample: TrainedSample) -> TrainedSample:
+    counts = {learner_id: dict(counts) for learner_id, counts in sample.counts.items()}
+    return replace(sample, counts=counts, verified=list(sample.verified))

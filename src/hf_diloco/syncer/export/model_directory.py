@@ -1,0 +1,220 @@
+"""Exports the global model in the same directory layout as ``Trainer.save_model()``."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.checkpoint import check_plain_name, replace_directory
+from hf_diloco.storage.saved_run import SavedRun
+from hf_diloco.syncer.export.model_card import model_card, run_facts
+from hf_diloco.syncer.export.weight_files import write_weights
+from hf_diloco.syncer.status.accounting import Account
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+__all__ = ["export_model", "model_card", "run_facts"]
+
+logger = logging.getLogger(__name__)
+
+_WEIGHT_ENDINGS = (".safetensors", ".safetensors.index.json", ".bin", ".bin.index.json", ".pt", ".pth", ".pkl")
+
+Shapes = Mapping[str, Sequence[int]]
+
+
+def export_model(
+    values: Mapping[str, Tensor],
+    constants: Mapping[str, Tensor],
+    files: Mapping[str, bytes],
+    out: Path,
+    facts: Mapping[str, Any] | None = None,
+) -> str | None:
+    """Export the model to the directory ``out`` atomically, with floating-point tensors in fp32.
+
+    For a PEFT model, only the adapter is saved. A Sentence Transformers model is saved module by module. Transformers
+    models use the same tensor names as their checkpoints on the Hub, and other models use their state dict keys.
+
+    Args:
+        values: The trained parameters by name, with tied parameters listed only once. The mapping may load tensors
+            lazily, since only a few layers are needed at a time. A ``shapes`` attribute avoids loading them twice.
+        constants: Frozen parameters and persistent buffers.
+        files: The contents of the configuration, tokenizer and :class:`~hf_diloco.core.model_notes.ModelNotes` files.
+        out: The output directory. It is replaced if it already exists.
+        facts: The training details to list in the model card, as returned by :func:`run_facts`.
+
+    Returns:
+        A warning message if the Transformers Auto classes may be unable to load the model, otherwise ``None``.
+
+    Raises:
+        DiLoCoError: If ``out`` cannot be written or one of ``files`` is invalid. ``out`` is left unchanged.
+    """
+    from safetensors import SafetensorError
+
+    for name in files:
+        check_plain_name(name)
+    notes = ModelNotes.of(files)
+    shapes = {**_shapes(values), **_shapes(constants)}
+
+    def read(name: str) -> Tensor:
+        tensor = (constants[name] if name in constants else values[name]).detach().cpu()
+        return (tensor.float() if tensor.is_floating_point() else tensor).contiguous()
+
+    out = Path(out).absolute()
+    temporary = out.with_name(f".{out.name}.{os.getpid()}")
+    try:
+        shutil.rmtree(temporary, ignore_errors=True)
+        temporary.mkdir(parents=True)
+        _write_files(files, notes, temporary)
+        parts = notes.parts or (ModelPart(adapter_names=notes.adapter_names),)
+        notices = [_write_part(part, shapes, read, temporary / part.directory) for part in parts]
+        architecture = (_read_config(temporary).get("architectures") or ["Model"])[0]
+        kind = architecture if notes.adapter_names is None else "Adapter"
+        (temporary / "README.md").write_text(model_card(kind, notes, facts or {}), encoding="utf-8")
+        replace_directory(temporary, out)
+    except (OSError, SafetensorError) as error:
+        raise DiLoCoError(f"The model could not be written to {out}: {error}") from error
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
+    return " ".join(filter(None, notices)) or None
+
+
+def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
+    """Export the model of a checkpoint. See :func:`export_model`."""
+    facts = run_facts(
+        saved.run_spec.config,
+        [Account(**values) for values in saved.facts.accounts],
+        outer_step=saved.facts.outer_step,
+        num_merges=saved.facts.num_merges,
+        num_participants=saved.facts.num_participants,
+        coverage=saved.facts.coverage,
+    )
+    return export_model(saved.lazy_tensors(), saved.constants, saved.checkpoint.files, out, facts)
+
+
+def _shapes(tensors: Mapping[str, Tensor]) -> Shapes:
+    return getattr(tensors, "shapes", None) or {name: tensor.shape for name, tensor in tensors.items()}
+
+
+def _write_files(files: Mapping[str, bytes], notes: ModelNotes, directory: Path) -> None:
+    for name, content in files.items():
+        path = directory / notes.paths.get(name, name)
+        if path.name.endswith(_WEIGHT_ENDINGS):
+            logger.warning("Skipping the learner's weight file %s: only the global parameters are exported.", name)
+        elif name != NOTES_FILE:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+
+
+def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tensor], directory: Path) -> str | None:
+    from safetensors.torch import save_file
+
+    if part.adapter_names is None:
+        sources = {name.removeprefix(part.prefix): name for name in all_shapes if name.startswith(part.prefix)}
+    else:
+        sources = {in_file: part.prefix + name for in_file, name in part.adapter_names.items()}
+    if missing := set(sources.values()) - all_shapes.keys():
+        raise DiLoCoError(f"{min(missing)!r} is part of the adapter, but the run has no such tensor.")
+    shapes = {name: all_shapes[source] for name, source in sources.items()}
+    is_pretrained = part.is_pretrained and part.adapter_names is None
+    skeleton = None
+    notice = None
+    if is_pretrained and (config := _read_config(directory)):
+        (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
+        try:
+            skeleton = _skeleton(config)
+            aliases = _match_skeleton(shapes, skeleton)
+        except _UnknownArchitectureError as error:
+            skeleton = None
+            notice = f"{error}. Load the exported weights with the class that trained them."
+
+    def save(names: list[str], scratch: Path) -> None:
+        state = {name: read(sources[name]) for name in names}
+        if skeleton is None:  # safetensors rejects tensors that share memory
+            save_file({name: tensor.clone() for name, tensor in state.items()}, scratch / "model.safetensors")
+        else:
+            state |= {alias: state[name] for alias, name in aliases.items() if name in state}
+            skeleton.save_pretrained(scratch, state_dict=state)
+
+    directory.mkdir(parents=True, exist_ok=True)
+    default_name = "model.safetensors" if part.adapter_names is None else "adapter_model.safetensors"
+    target = directory / (part.weights_name or default_name)
+    write_weights(shapes, save, target, may_shard=is_pretrained, metadata=part.metadata)
+    return notice
+
+
+def _read_config(directory: Path) -> dict[str, Any]:
+    """Load ``config.json`` and set every dtype in it to fp32. Return an empty dict if the file does not exist."""
+    try:
+        config = json.loads((directory / "config.json").read_bytes())
+    except FileNotFoundError:
+        return {}
+    except ValueError as error:
+        raise DiLoCoError(f"The run's config.json is not valid JSON: {error}") from error
+    if not isinstance(config, dict):
+        raise DiLoCoError(f"The run's config.json holds a {type(config).__name__}, not an object.")
+    _set_dtype(config)
+    return {**config, "dtype": "float32"}
+
+
+def _set_dtype(config: dict[str, Any]) -> None:
+    config.pop("torch_dtype", None)
+    if "dtype" in config:
+        config["dtype"] = "float32"
+    for part in config.values():
+        if isinstance(part, dict):
+            _set_dtype(part)
+
+
+class _UnknownArchitectureError(Exception):
+    """Raised when the tensors to export do not match any Transformers model class."""
+
+
+def _skeleton(config: dict[str, Any]) -> Any:
+    """Instantiate the model from ``config`` on the meta device."""
+    import torch
+    import transformers
+
+    architecture = (config.get("architectures") or ["none named in config.json"])[0]
+    model_class = getattr(transformers, str(architecture), None)
+    if not (isinstance(model_class, type) and issubclass(model_class, transformers.PreTrainedModel)):
+        raise _UnknownArchitectureError(f"The architecture ({architecture}) is not a Transformers model class")
+    try:
+        with torch.device("meta"):
+            config_class: Any = model_class.config_class
+            skeleton = model_class(config_class.from_dict(config))
+        skeleton.tie_weights()  # some Transformers releases skip this on the meta device
+        return skeleton
+    except Exception as error:  # model code can raise anything, and the weights must still be saved
+        raise _UnknownArchitectureError(f"{architecture} cannot be built from config.json ({error})") from error
+
+
+def _match_skeleton(shapes: Shapes, skeleton: Any) -> dict[str, str]:
+    """Validate names and shapes against the meta model, and map tied tensor names to their canonical names."""
+    tied: dict[int, list[str]] = {}
+    for name, parameter in skeleton.named_parameters(remove_duplicate=False):
+        tied.setdefault(id(parameter), []).append(name)
+    aliases = {}
+    for names in tied.values():
+        if held := [name for name in names if name in shapes]:
+            aliases.update({name: held[0] for name in names if name not in shapes})
+    expected = {name: list(tensor.shape) for name, tensor in skeleton.state_dict().items()}
+    found = {name: list(shapes[aliases.get(name, name)]) for name in (*shapes, *aliases)}
+    for name in [*expected, *found]:
+        if expected.get(name) != found.get(name):
+            raise _UnknownArchitectureError(
+                f"{name} {_describe_shape(found.get(name))} in the run, but {_describe_shape(expected.get(name))} in "
+                f"{type(skeleton).__name__}"
+            )
+    return aliases
+
+
+def _describe_shape(shape: list[int] | None) -> str:
+    return "is missing" if shape is None else f"has shape {shape}"

@@ -1,0 +1,140 @@
+"""Coordinates the checkpoints of all syncer shards, and collects their fragments when a run stops."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import Tensor
+
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage import events
+from hf_diloco.storage.checkpoint import load_tensors
+from hf_diloco.storage.fragment_files import RemoteFragment, fragment_path
+from hf_diloco.storage.global_model.published import PublishedTensors
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.saved_run import Facts
+from hf_diloco.storage.saver import Saver
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.shards.remote import RemoteShards
+
+_POLL_SECONDS = 0.05  # for the thread that writes a checkpoint
+_COLLECT_RETRY_SECONDS = 10.0
+
+
+class Checkpointer:
+    """Coordinates checkpointing across all syncer shards. Must only be used from the event loop thread."""
+
+    def __init__(
+        self,
+        saver: Saver,
+        shards: RemoteShards,
+        state: GlobalState,
+        tape: Tape,
+        facts: Callable[[], Facts],
+        mirror: Mirror | None = None,
+    ) -> None:
+        self._saver = saver
+        self._shards = shards
+        self._state = state
+        self._tape = tape
+        self._facts = facts
+        self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
+        self._mirror = mirror
+        self._is_for_mirror = False  # the checkpoint in progress
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._saver.is_writing or self._shards.is_saving
+
+    def wake_at(self, now: float, *, may_begin: bool) -> float:
+        """Return the time at which :meth:`poll` or :meth:`begin_if_due` should next be called."""
+        if self._is_busy:
+            return now + _POLL_SECONDS
+        return self._saver.due_at if may_begin else math.inf
+
+    def begin(self, *, is_for_mirror: bool = False) -> None:
+        """Start a background checkpoint. One for the mirror also gets the fragments of the other shards."""
+        facts = self._flushed_facts()
+        self._coverage = facts.coverage
+        self._is_for_mirror = is_for_mirror
+        is_hourly = self._saver.is_hourly_due and (self._shards.all_serving or self._shards.checkpoint is None)
+        remote = self._shards.save(self._state, facts, collect=is_for_mirror, is_hourly=is_hourly)
+        self._saver.begin(facts, remote.result, is_hourly=is_hourly)
+
+    def begin_if_due(self, now: float) -> None:
+        """Start a background checkpoint if one is due and none is in progress."""
+        if self._is_busy:
+            return
+        is_for_mirror = self._mirror is not None and self._shards.all_serving and self._mirror.reserve(now)
+        if is_for_mirror or self._saver.is_due(now):
+            self.begin(is_for_mirror=is_for_mirror)
+
+    def poll(self) -> bool:
+        """Return whether a background checkpoint has completed. Raise ``DiLoCoError`` if it has failed."""
+        if (path := self._saver.result()) is not None:
+            self._record(path, self._coverage, durable=False)
+            if self._is_for_mirror and self._mirror is not None:
+                self._mirror.upload(path)
+        return path is not None
+
+    def collect(self, wait: Callable[[Callable[[], bool]], None]) -> dict[int, RemoteFragment] | None:
+        """Wait for the background checkpoint to finish, then download the fragments of the other shards.
+
+        Must not be called during a merge. ``wait`` is a callback that processes shard messages until a given condition
+        is true. Returns ``None`` if the syncer is stopped before all fragments could be downloaded.
+        """
+        shards = self._shards
+        stopping = self._tape.stopping
+        retry_at = 0.0
+        wait(lambda: not shards.is_saving)
+        with contextlib.suppress(DiLoCoError):  # the next checkpoint supersedes it
+            shards.checkpoint = self._saver.result(wait=True) or shards.checkpoint
+
+        def may_try() -> bool:
+            return stopping.is_set() or (shards.all_serving and time.monotonic() >= retry_at)
+
+        while True:
+            wait(may_try)
+            if shards.all_serving:
+                collected = shards.save(self._state, self._facts(), collect=True)
+                wait(collected.done)
+                if all(fragment.path for fragment in collected.result().values()):
+                    return collected.result()
+            if stopping.is_set():
+                self._tape.warn(
+                    "No model was exported, because not every syncer shard could deliver its fragments. All merges "
+                    "are on disk: resume the run with the same --syncer-shards."
+                )
+                return None
+            retry_at = time.monotonic() + _COLLECT_RETRY_SECONDS
+
+    def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
+        """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
+        facts = self._flushed_facts()
+        self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
+
+    def published(self) -> PublishedTensors:
+        """Return the global parameters by name. If the syncer is sharded, call :meth:`write_complete` first."""
+
+        def read(index: int) -> Tensor:
+            if index not in self._state.remote:
+                return self._state.published[index]
+            assert self._shards.checkpoint is not None
+            return load_tensors(fragment_path(self._shards.checkpoint, index))["published"]
+
+        return PublishedTensors(self._state.layout, read)
+
+    def _flushed_facts(self) -> Facts:
+        """Return the metadata of a new checkpoint. A resume cannot replace the events that precede its tape offset."""
+        self._tape.flush()
+        return self._facts()
+
+    def _record(self, path: Path, coverage: tuple[Coverage, ...], *, durable: bool) -> None:
+        self._shards.checkpoint = path
+        self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=coverage), durable=durable)

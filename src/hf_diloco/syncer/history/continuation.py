@@ -1,0 +1,167 @@
+"""Builds the base checkpoint from which a run continues after a rollback, a restore, a branch or an extension.
+
+An ordinary checkpoint is completed by the events that follow it on the tape. A *base* checkpoint has the same weights,
+but its metadata already states the result of the operation: the accounts, the data, the learners and the ancestry. Its
+tape offset is the end of the tape, so no earlier event applies to it. Writing that metadata is the one atomic step that
+commits the operation. The syncer then resumes as it does after any restart, and so does its successor if it dies.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.ancestry import Ancestry, Fork
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import History, SavedRun, latest_run
+from hf_diloco.storage.tape_parts import whole_bytes
+from hf_diloco.syncer.data.distribution import replay_data
+from hf_diloco.syncer.status.accounting import Ledger
+
+# Learners ignore versions below those that they hold, and the lost host may have restarted its syncer any number of
+# times after its last upload. Each generation of the mirror therefore numbers its syncers in a range of its own.
+_INCARNATIONS_PER_GENERATION = 1_000_000
+
+
+class _Progress:
+    """The accounts and the data of a checkpoint, advanced by some of the events and merges that follow it."""
+
+    def __init__(
+        self, saved: SavedRun, history: History, since: Iterable[events.Event], merges: Sequence[events.Round]
+    ) -> None:
+        self._saved = saved
+        self.ledger = Ledger(saved.run_spec.layout.num_fragments)
+        self.ledger.restore(saved.facts, history, merges)
+        self.data = replay_data(saved.run_spec.config, saved.facts.data, since, merges)
+
+    @classmethod
+    def of_weights(cls, saved: SavedRun, tape: Path) -> _Progress:
+        """Count what a checkpoint's weights hold, which includes some merges from the time while it was written."""
+        merges, num_events = [], 0
+        for number, event in enumerate(_while_written(saved, tape), 1):
+            if isinstance(event, events.Round) and saved.includes(event):
+                merges.append(event)
+                num_events = number
+        since = itertools.islice(saved.later_events(tape), num_events)
+        return cls(saved, History(set(), set(), saved.facts.incarnation), since, merges)
+
+    def checkpoint(self) -> SavedRun:
+        """Return the checkpoint with these accounts and this data."""
+        facts = replace(self._saved.facts, data=self.data.state, coverage=self.data.coverage())
+        return replace(self._saved, facts=self.ledger.stored_in(facts))
+
+
+def _while_written(saved: SavedRun, tape: Path) -> Iterator[events.Event]:
+    """Yield the events between the start of a checkpoint and its completion, or the death of its syncer."""
+    ends = (events.Checkpoint, events.Start)
+    return itertools.takewhile(lambda event: not isinstance(event, ends), saved.later_events(tape))
+
+
+def _as_base(saved: SavedRun, history: History, ancestry: Ancestry, tape_bytes: int) -> SavedRun:
+    """Return a checkpoint that continues at ``tape_bytes``, with the learners and syncer counts of ``history``."""
+    facts = replace(
+        saved.facts,
+        ancestry=ancestry,
+        tape_bytes=tape_bytes,
+        final=False,
+        known_learners=sorted(history.known_learners),
+        gone_learners=sorted(history.gone_learners),
+        incarnation=history.incarnation,
+        num_restarts=history.num_restarts,
+        is_running=history.is_running,
+        lost_until=0,  # the ancestry decides whether a learner with earlier parameters may join
+    )
+    return replace(saved, facts=facts)
+
+
+def _tape_end(directory: RunDirectory, latest: SavedRun) -> int:
+    return max(whole_bytes(directory.tape) if directory.has_tape else 0, latest.facts.tape_bytes)
+
+
+def _next_fork_number(history: History) -> int:
+    """Return the incarnation for a new fork. It exceeds that of the last fork, even if no syncer has started since."""
+    return max(history.incarnation, history.ancestry.first_incarnation) + 1
+
+
+def _with_fork(ancestry: Ancestry, fork: Fork) -> Ancestry:
+    return ancestry._replace(forks=(*ancestry.forks, fork))
+
+
+def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, skips_data: bool) -> SavedRun:
+    """Return the base that undoes everything after ``target``. It expects no learner, because all must restart.
+
+    Raises:
+        ConfigError: ``skips_data`` is set, but the syncer does not distribute the run's data.
+    """
+    if skips_data and target.run_spec.hello.data is None:
+        raise ConfigError("--skip-data needs a run whose data the syncer distributes. Roll back without it.")
+    history = latest.history_in(directory)
+    reached = _Progress(latest, history, latest.later_events(directory.tape), history.merges)
+    kept = _Progress.of_weights(target, directory.tape)
+    kept.ledger.keep_losses_of(reached.ledger)
+    if skips_data:
+        kept.data.skip_until(reached.data.state)
+    fork = Fork(
+        "rollback",
+        history.ancestry.run_id,
+        target.facts.outer_step,
+        _next_fork_number(history),
+        tokens_merged=kept.ledger.tokens_merged,
+        tokens_undone=max(reached.ledger.tokens_merged - kept.ledger.tokens_merged, 0),
+    )
+    history = replace(history, known_learners=set(), gone_learners=set())
+    return _as_base(kept.checkpoint(), history, _with_fork(history.ancestry, fork), _tape_end(directory, latest))
+
+
+def restored(directory: RunDirectory, saved: SavedRun, generation: int) -> SavedRun:
+    """Return the base of a run that was downloaded from its mirror. Its learners may still be running."""
+    history = saved.history_in(directory)
+    merges = [merge for merge in history.merges if saved.includes(merge)]  # the mirror has no journal for the others
+    kept = _Progress(saved, history, saved.later_events(directory.tape), merges)
+    if generation <= (used := generation_of(history)):  # the run was restored from another mirror before
+        generation += used
+    incarnation = generation * _INCARNATIONS_PER_GENERATION + 1
+    fork = Fork("restore", history.ancestry.run_id, saved.facts.outer_step, incarnation, kept.ledger.tokens_merged)
+    ancestry = _with_fork(history.ancestry, fork)
+    if history.final:  # nothing was lost, and the events that follow say how the run ended
+        return replace(saved, facts=replace(saved.facts, ancestry=ancestry))
+    base = _as_base(kept.checkpoint(), history, ancestry, _tape_end(directory, saved))
+    return replace(base, facts=replace(base.facts, started=history.started))
+
+
+def generation_of(history: History) -> int:
+    """Return the generation of the mirror in whose range a run numbers its syncers, or 0 if it was never restored."""
+    return history.next_incarnation // _INCARNATIONS_PER_GENERATION
+
+
+def commit_restore(download: Path, generation: int) -> None:
+    """Turn the checkpoint of a downloaded run into a base, before the download is moved into the run directory."""
+    directory = RunDirectory(download, create=False)
+    directory.upgrade()
+    saved = latest_run(directory)
+    assert saved is not None, "every copy in a mirror has a checkpoint"
+    restored(directory, saved, generation).commit()
+
+
+def branched(parent: RunDirectory, saved: SavedRun, run_id: str, tape_bytes: int) -> SavedRun:
+    """Return the base of the new run ``run_id``, whose own tape ends at ``tape_bytes``."""
+    kept = _Progress.of_weights(saved, parent.tape)
+    kept.ledger.drop_pending()  # the parent merges those tokens
+    ancestry = saved.ancestry_in(parent)
+    history = History(set(), set(), saved.facts.incarnation, ancestry=ancestry)
+    fork = Fork(
+        "branch", ancestry.run_id, saved.facts.outer_step, _next_fork_number(history), kept.ledger.tokens_merged
+    )
+    return _as_base(kept.checkpoint(), history, Ancestry(run_id, (*ancestry.forks, fork)), tape_bytes)
+
+
+def extended(directory: RunDirectory, final: SavedRun, run_spec: RunSpec) -> SavedRun:
+    """Return the base that reopens a finished run with the length of ``run_spec``. It expects the same learners."""
+    learner_ids = {account["learner_id"] for account in final.facts.accounts}
+    history = replace(final.history_in(directory), known_learners=learner_ids, gone_learners=set())
+    return _as_base(final.with_spec(run_spec), history, history.ancestry, _tape_end(directory, final))

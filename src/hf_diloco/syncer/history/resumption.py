@@ -1,0 +1,198 @@
+"""Decides from which checkpoint, and with which settings, a syncer continues the run in its directory."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import math
+from collections.abc import Sequence
+
+from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig
+from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.messages import Version
+from hf_diloco.storage import events
+from hf_diloco.storage.rollback import Rollback, last_rollback
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
+from hf_diloco.storage.tape import Tape, read_events
+from hf_diloco.syncer.history import continuation
+from hf_diloco.syncer.history.extension import with_epochs, with_steps
+
+
+class Resumption:
+    """The stored run that a syncer starts from. The run is not changed before :meth:`begin`.
+
+    Attributes:
+        saved: The checkpoint, or ``None`` for a new run. For a rollback, it is the base that is yet to be committed.
+        history: The events since that checkpoint.
+        incarnation: The sequence number of this syncer process.
+        num_restarts: How many syncer processes of the run have died, as opposed to being stopped.
+        warnings: What the user should know about the start.
+
+    Raises:
+        ConfigError: No checkpoint matches ``go_back_to``, or the run cannot have the requested length.
+        DiLoCoError: All checkpoints are damaged.
+    """
+
+    def __init__(
+        self, config: SyncerConfig, directory: RunDirectory, go_back_to: int | None = None, *, skip_data: bool = False
+    ) -> None:
+        self.warnings: list[str] = []
+        self._config = config
+        self._directory = directory
+        self._rollback = self._choose_rollback(go_back_to, skip_data=skip_data)
+        latest = latest_run(directory)
+        self._base = self._choose_base(latest)
+        self.saved = self._base or latest
+        # Each shard deletes its own old checkpoints, so only the shards know whether such a rollback is possible.
+        self._needs_shards = bool(
+            self._rollback and self._base and config.syncer_shards > 1 and not self._base.is_complete
+        )
+        self.history = self._read_tape_alone() if self.saved is None else self._read_history(self.saved)
+        self.incarnation = self.history.next_incarnation
+        self.num_restarts = self.history.num_restarts + self.history.is_running
+        self._resized = None if self.saved is None or self.history.final else self._resize(self.saved)
+
+    def _choose_rollback(self, go_back_to: int | None, *, skip_data: bool) -> Rollback | None:
+        last = last_rollback(self._directory)
+        pending = read_marker(self._directory.path / PENDING_ROLLBACK)
+        if go_back_to is None:
+            if skip_data:
+                raise ConfigError("--skip-data requires --rollback-to.")
+            return None if pending is None else Rollback(pending, last.skips_data)
+        if pending is None and last.number and last.outer_step == go_back_to and (last.skips_data or not skip_data):
+            self.warnings.append(
+                f"The run was already rolled back to step {go_back_to:,}, so it resumes from its last merge. To roll "
+                f"back to the same step again, first delete {self._directory.last_rollback}."
+            )
+            return None
+        return Rollback(go_back_to, skip_data)
+
+    def _choose_base(self, latest: SavedRun | None) -> SavedRun | None:
+        directory = self._directory
+        base = None
+        generation = read_marker(directory.path / RESTORED)
+        if latest and generation and generation > continuation.generation_of(latest.history(directory.tape)):
+            latest = base = continuation.restored(directory, latest, generation)  # release 0.4.0 only downloaded it
+        if self._rollback is not None:
+            target = run_at_step(directory, self._rollback.outer_step)
+            base = continuation.rolled_back(directory, latest or target, target, skips_data=self._rollback.skips_data)
+        return base
+
+    def _read_tape_alone(self) -> History:
+        history = History(set(), set(), incarnation=0)
+        num_merges = 0
+        for event in read_events(self._directory.tape) if self._directory.has_tape else ():
+            num_merges += isinstance(event, events.Round)
+            history.incarnation = event.incarnation if isinstance(event, events.Start) else history.incarnation
+        with contextlib.suppress(OSError):  # the first checkpoint reports a full disk
+            run_id = self._directory.read_or_make_run_id()
+            # The checkpoints that learners have saved so far belong to the run that was lost.
+            history.ancestry = Ancestry(f"{run_id}-{history.next_incarnation}" if num_merges else run_id)
+        if num_merges:
+            self.warnings.append(
+                f"{self._directory.checkpoints} is empty, but the event tape has {num_merges:,} merges, so the run "
+                "restarts from scratch. To resume it instead, restore a checkpoint from a backup."
+            )
+        return history
+
+    def _read_history(self, saved: SavedRun) -> History:
+        directory = self._directory
+        if not directory.has_tape:
+            self.warnings.append(
+                f"{directory.tape} is missing. The merges after the checkpoint of step {saved.facts.outer_step:,} are "
+                "lost, and those steps will be trained again."
+            )
+        history = saved.history_in(directory)
+        restore = history.ancestry.last("restore")
+        if restore is not None and restore.incarnation > history.incarnation and not history.final:
+            self.warnings.append(
+                f"The run was restored from its mirror at step {restore.outer_step:,}. Later merges are lost. Learners "
+                "that are still running keep their step, so a run by steps does not make up for them."
+            )
+        return history
+
+    def _resize(self, saved: SavedRun) -> RunSpec | None:
+        """Return the run's description with the length of ``--total-steps`` or ``--epochs``, if that differs."""
+        run_spec, steps = saved.run_spec, self._config.total_steps
+        reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
+        before = None
+        with contextlib.suppress(OSError, ValueError):
+            before = json.loads(self._directory.config.read_bytes()).get("total_steps")
+        # An unchanged value can be outdated, because learners may have extended the run.
+        if steps not in (None, run_spec.config.total_steps) and (
+            steps != before or (steps > reached and not run_spec.hello.steps_from_epochs)
+        ):
+            if run_spec.num_epochs is not None:
+                raise ConfigError("This run's length is in epochs. Change it with --epochs instead of --total-steps.")
+            if steps <= reached:
+                raise ConfigError(f"--total-steps {steps} is too low: the run has reached step {reached:,}.")
+            return with_steps(run_spec, steps, is_explicit=True)
+        epochs = math.nan
+        with contextlib.suppress(OSError, ValueError):
+            epochs = float(self._directory.epochs.read_bytes())
+        if run_spec.num_epochs not in (None, epochs) and math.isfinite(epochs):
+            if ((resized := with_epochs(run_spec, epochs)).config.total_steps or 0) > reached:
+                return resized
+            self.warnings.append(f"The run is beyond --epochs {epochs:g}, so it keeps its {run_spec.num_epochs:g}.")
+        return None
+
+    def extend(self, run_spec: RunSpec, tape: Tape) -> None:
+        """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""
+        assert self.saved is not None
+        tape.record(
+            events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
+        )
+        self.saved = self._base = continuation.extended(self._directory, self.saved, run_spec)
+        self.history = self.saved.history_in(self._directory)
+
+    def begin(self, tape: Tape) -> SavedRun:
+        """Return the checkpoint to resume, with the new settings. Call :meth:`confirm` once the shards have it."""
+        saved = self.saved
+        assert saved is not None
+        if not self._needs_shards:
+            self._commit(tape)
+        run_spec = self._resized or saved.run_spec
+        if self._resized is not None:
+            tape.record(events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs))
+            saved = saved.with_spec(run_spec)
+        changed = {name: getattr(self._config, name) for name in MAY_CHANGE if name != "total_steps"}
+        config = dataclasses.replace(run_spec.config, **changed)
+        return dataclasses.replace(saved, run_spec=dataclasses.replace(run_spec, config=config))
+
+    def confirm(self, tape: Tape, restored: Sequence[Version]) -> None:
+        """Commit a rollback that depends on other shards. Raise ``ConfigError`` if they ``restored`` other versions."""
+        if not self._needs_shards:
+            return
+        assert self.saved is not None
+        if [one.outer_step for one in restored] != [one.outer_step for one in self.saved.versions]:
+            raise ConfigError(
+                f"A syncer shard no longer has its part of step {self.saved.facts.outer_step:,}, so the run was not "
+                "rolled back. Choose another step, or resume without --rollback-to."
+            )
+        self._commit(tape)
+
+    def _commit(self, tape: Tape) -> None:
+        """Store the base checkpoint if there is one, and make the checkpoint to resume the last of its directory."""
+        saved = self._base.commit() if self._base else self.saved
+        assert saved is not None
+        # Undone or damaged checkpoints of later steps would be kept in place of the next good ones.
+        step, path = saved.checkpoint.outer_step, saved.checkpoint.path
+        archive_newer_checkpoints(self._directory, step, path, with_journal=self._rollback is not None)
+        if self._rollback is not None:
+            self._record_rollback(self._rollback, tape)
+
+    def _record_rollback(self, rollback: Rollback, tape: Tape) -> None:
+        """Note that the command was carried out. Repeating it before this point is harmless, as nothing has trained."""
+        directory = self._directory
+        (directory.path / PENDING_ROLLBACK).unlink(missing_ok=True)
+        rollback._replace(number=self.incarnation).save(directory)
+        skipped = " The data of the undone steps is skipped." if rollback.skips_data else ""
+        tape.warn(
+            f"Rolling back to step {rollback.outer_step:,}. Newer checkpoints are moved to {directory.gone_back}."
+            + skipped
+        )

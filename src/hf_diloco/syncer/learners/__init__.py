@@ -1,0 +1,1 @@
+"""Services for individual learners, from their admission to their eviction."""

@@ -1,0 +1,79 @@
+"""Schedules evaluations of the global model (``--eval-every``) and records their results."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Collection
+
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.storage import events
+from hf_diloco.storage.saved_run import Evaluation
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.status.accounting import Ledger
+
+logger = logging.getLogger(__name__)
+
+
+class EvaluationSchedule:
+    """Schedules periodic evaluations of the global model, each of which runs on a single learner."""
+
+    def __init__(self, rounds: Rounds, links: SyncerLinks, tape: Tape, ledger: Ledger, outer_step: int) -> None:
+        self.evaluator: int | None = None  # the learner that was asked to evaluate
+        self.has_begun = False  # the evaluator has confirmed the request
+        self._rounds = rounds
+        self._links = links
+        self._tape = tape
+        self._ledger = ledger
+        self._last_step: float = outer_step  # infinite if the learners cannot evaluate
+        self._step_before_request: float = outer_step
+
+    def request_if_due(self, outer_step: int) -> None:
+        """Request an evaluation from the available learner with the lowest ID, if one is due and none is running."""
+        every = self._rounds.config.eval_every
+        if every is None or self.evaluator is not None or self._rounds.phase != "training":
+            return
+        if outer_step // every > self._last_step // every and (present := self._rounds.present(time.monotonic())):
+            self.evaluator = min(member.learner_id for member in present)
+            self.has_begun = False
+            self._step_before_request, self._last_step = self._last_step, outer_step
+            best = self._ledger.best_evaluation
+            self._links.send([self.evaluator], ms.Evaluate(best_score=best and best.score))
+
+    def confirm(self, learner_id: int) -> None:
+        """Record that a learner has begun the evaluation that it was asked for."""
+        self.has_begun = self.has_begun or learner_id == self.evaluator
+
+    def withdraw_if_stuck(self, hung: Collection[int], now: float) -> None:
+        """Give up on an evaluator that hangs or became idle before it began, so that another learner is asked."""
+        if self.evaluator is None:
+            return
+        if self.evaluator in hung or not (self.has_begun or self._rounds.members[self.evaluator].present(now)):
+            self.evaluator = None
+            if not self.has_begun:  # otherwise the evaluation itself may hang, and would stop one learner after another
+                self._last_step = self._step_before_request
+
+    def forget(self, learner_id: int) -> None:
+        """Stop waiting for an evaluation result from a learner that disconnected or reconnected."""
+        if self.evaluator == learner_id:
+            self.evaluator = None
+
+    def record(self, learner_id: int, message: ms.Evaluated, outer_step: int) -> None:
+        """Record the evaluation result that a learner reported."""
+        self.forget(learner_id)
+        self._last_step = outer_step  # lets the learner train for a while before the next evaluation
+        if message.loss is None or message.score is None:
+            self._last_step = math.inf
+            self._tape.warn(
+                f"--eval-every is set, but learner {learner_id} has nothing to evaluate on. Pass eval_dataset to "
+                "Trainer, or an `evaluate` function to DiLoCo.",
+                [learner_id],
+            )
+            return
+        logger.info("[syncer · step %d] Evaluation loss: %.4f", message.outer_step, message.loss)
+        evaluation = Evaluation(message.outer_step, message.loss, message.score)
+        self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()))
+        self._ledger.evaluations.append(evaluation)

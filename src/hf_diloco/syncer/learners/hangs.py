@@ -1,0 +1,64 @@
+"""Names the learners that are connected but have stopped making progress."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
+from hf_diloco.storage.tape import Tape
+
+HUNG_SECONDS = 300.0
+
+
+class Hangs:
+    """Tracks when the training thread of each learner last showed progress.
+
+    A live connection proves nothing, because background threads keep it open. A learner that evaluates or compiles
+    takes no steps either, but sends ``Alive`` messages.
+    """
+
+    def __init__(self, members: Mapping[int, Member], tape: Tape) -> None:
+        self.hung: set[int] = set()
+        self._members = members
+        self._tape = tape
+        self._alive_at: dict[int, float] = {}
+
+    def record_progress(self, learner_id: int, now: float) -> None:
+        """Record a message that only a working training thread causes."""
+        self._alive_at[learner_id] = now
+        self.hung.discard(learner_id)
+
+    def forget(self, learner_id: int) -> None:
+        """Stop tracking a learner that disconnected or reconnected."""
+        self._alive_at.pop(learner_id, None)
+        self.hung.discard(learner_id)
+
+    def check(self, now: float) -> None:
+        """Warn once about each learner that has begun to hang."""
+        for learner_id, member in self._members.items():
+            if learner_id in self.hung or not is_stalled(member, now):
+                continue
+            seconds = now - self._alive_at.setdefault(learner_id, now)
+            if seconds >= max(HUNG_SECONDS, IDLE_STEPS * member.step_seconds):
+                self.hung.add(learner_id)
+                self._tape.warn(
+                    f"Learner {learner_id} appears to hang: it is connected, but has shown no progress for "
+                    f"{seconds:.0f} s. `hf-diloco launch`, `join` and `guard` kill a hung learner after "
+                    "HF_DILOCO_HANG_TIMEOUT_SECONDS and log its stacks. If it was started otherwise, restart it.",
+                    [learner_id],
+                )
+
+    def notes(self, now: float) -> dict[int, str]:
+        """Return the status note of each hung learner."""
+        return {who: f"hung: no progress for {now - self._alive_at[who]:.0f} s" for who in self.hung}
+
+
+def is_stalled(member: Member, now: float) -> bool:
+    """Return whether a learner should be training, but has taken no step recently."""
+    return member.training and member.healed and member.hangs(now)
+
+
+def only_stalled_remain(members: Mapping[int, Member], now: float) -> bool:
+    """Return whether some learners have yet to receive the final parameters, and all of them are stalled."""
+    waiting = [member for member in members.values() if member.linked and not member.released]
+    return bool(waiting) and all(is_stalled(member, now) for member in waiting)

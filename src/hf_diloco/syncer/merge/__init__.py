@@ -1,0 +1,1 @@
+"""Validates the learners' updates, merges them and commits the result."""

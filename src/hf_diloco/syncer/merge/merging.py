@@ -1,0 +1,93 @@
+"""Executes merges. The same implementation is used for training, simulation and replay."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from torch import Tensor
+
+from hf_diloco.algorithm.codec import Encoded
+from hf_diloco.algorithm.merge import MergeAccumulator
+from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
+from hf_diloco.errors import MessageError
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.global_model.state import GlobalState
+
+_LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from the fp32 limit of 3e38
+
+
+class CheckedUpdate(NamedTuple):
+    """A validated update that references its payload without copying it."""
+
+    update: ms.Update
+    payload: Encoded
+    row_norms: Tensor
+    norm: float
+
+
+class MergeExecutor:
+    """Accumulates the updates of each merge round and applies the outer optimizer step to ``state``."""
+
+    def __init__(self, state: GlobalState) -> None:
+        self._state = state
+        self._sums: dict[ms.RoundId, MergeAccumulator] = {}
+        self._diverged_sums: dict[ms.RoundId, MergeAccumulator] = {}
+        self._largest = max(state.layout.fragments[index].num_parameters for index in state.owned)
+        self._spare: list[Tensor] = []  # accumulator memory; reusing it is cheaper than page faults
+
+    def check(self, update: ms.Update, payload: Tensor | None) -> CheckedUpdate:
+        """Validate an update. Raise ``MessageError`` or ``ValueError`` if it cannot be merged."""
+        if update.fragment_index not in self._state.owned:
+            raise MessageError(f"this syncer has no fragment {update.fragment_index}")
+        if payload is None:
+            raise MessageError("it has no payload")
+        fragment = self._state.layout.fragments[update.fragment_index]
+        encoded = Encoded(payload, update.wire_format, fragment.num_parameters)
+        norms = self._state.arithmetic.row_norms(fragment, encoded)
+        norm = float(norms.norm())
+        if not math.isfinite(norm):
+            raise MessageError("it contains NaN or infinite values")
+        if norm > _LARGEST_NORM:
+            raise MessageError(f"its norm of {norm:.3g} could make the global parameters infinite")
+        return CheckedUpdate(update, encoded, norms, norm)
+
+    def add(self, checked: CheckedUpdate, weight: float, *, stale_anchor: bool) -> float:
+        """Accumulate an update and return the norm of its pseudogradient. The payload can be freed afterwards."""
+        update = checked.update
+        is_diverged = update.diverged_at is not None
+        sums = self._diverged_sums if is_diverged else self._sums
+        if update.round not in sums:
+            buffer = self._spare.pop() if self._spare else new_buffer(self._largest)
+            sums[update.round] = self._state.new_accumulator(update.fragment_index, buffer, is_diverged=is_diverged)
+        pseudogradient = self._state.pseudogradient(update.fragment_index, checked.payload, stale_anchor=stale_anchor)
+        norms = checked.row_norms if pseudogradient is checked.payload else None
+        return sums[update.round].add(pseudogradient, weight, norms, in_place=True)
+
+    def merge(
+        self,
+        round_id: ms.RoundId,
+        fragment_index: int,
+        version: ms.Version,
+        updates: Mapping[int, str],
+        shares: ms.Shares | None = None,
+    ) -> None:
+        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
+        merged = self._sums[round_id].result() if round_id in self._sums else None
+        diverged = self._diverged_sums[round_id].result() if round_id in self._diverged_sums else None
+        self._state.merge(fragment_index, merged, version, updates, shares, diverged)
+        self.discard(round_id)
+
+    def discard(self, round_id: ms.RoundId) -> None:
+        """Discard any updates accumulated for a round."""
+        self._diverged_sums.pop(round_id, None)
+        accumulator = self._sums.pop(round_id, None)
+        if accumulator is not None and sum(buffer.nbytes for buffer in self._spare) < MERGE_CACHE_BYTES:
+            self._spare.append(accumulator.buffer)
+
+    def clear(self) -> None:
+        """Drop all open rounds and free their memory."""
+        self._sums.clear()
+        self._diverged_sums.clear()
+        self._spare.clear()

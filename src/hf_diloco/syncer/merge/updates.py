@@ -1,0 +1,243 @@
+"""Coordinator-side merge logic: validates update metadata and commits merges to the event tape."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from hf_diloco._deprecated import moved_attributes, renamed
+from hf_diloco.errors import MessageError
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
+from hf_diloco.protocol.syncer.open_rounds import MergeRound
+from hf_diloco.storage import events
+from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.storage.journal import Journal, journal_entry
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.shards.owner import FragmentOwner
+from hf_diloco.syncer.status.accounting import Ledger
+
+logger = logging.getLogger(__name__)
+
+_WARN_EVERY_SECONDS = 60.0  # about the resets of one learner
+
+
+@dataclass
+class _Collected:
+    fragment_index: int
+    participants: list[events.Participant] = field(default_factory=list)
+    bytes_received: int = 0
+
+
+def participant(
+    learner_id: int, update: ms.Update, *, tokens_trained: int, loss: float | None, weight: float, norm: float
+) -> events.Participant:
+    """Build the event tape record of one learner's contribution to a merge."""
+    return events.Participant(
+        learner_id=learner_id,
+        update_id=update.update_id,
+        steps=update.steps,
+        tokens=update.tokens,
+        at_step=update.at_step,
+        anchor=update.anchor,
+        tokens_trained=tokens_trained,
+        loss=loss,
+        weight=weight,
+        norm=norm,
+        diverged_at=update.diverged_at,
+    )
+
+
+def round_event(
+    action: MergeRound, report: sm.Merged, participants: list[events.Participant], bytes_received: int
+) -> events.Round:
+    """Build the tape event for a completed merge."""
+    return events.Round(
+        round=action.round,
+        fragment_index=action.fragment_index,
+        version=action.version,
+        digest=report.digest,
+        participants=participants,
+        num_asked=action.num_asked,
+        bytes_received=bytes_received,
+        bytes_published=report.num_bytes,
+        journal=report.place,
+        quorum_seconds=round(action.quorum_seconds, 4),
+        grace_seconds=round(action.grace_seconds, 4),
+        merge_seconds=round(report.merge_seconds, 4),
+        journal_seconds=round(report.journal_seconds, 4),
+        update_seconds=round(report.update_seconds, 4),
+        arithmetic=report.arithmetic,
+        shares=action.shares,
+    )
+
+
+def refusal_event(learner_id: int, update: ms.Update, verdict: Verdict) -> events.Refusal:
+    """Build the tape event for a rejected update."""
+    return events.Refusal(
+        learner_id=learner_id, update_id=update.update_id, reason=verdict.reason, start_over=verdict.resets
+    )
+
+
+@renamed(judge="classify")
+class Updates:
+    """Tracks the updates of all open rounds and sends merge commands to the shard that owns each fragment.
+
+    ``send_remote`` is called with a fragment index and a command if the fragment belongs to another shard.
+    """
+
+    def __init__(
+        self,
+        state: GlobalState,
+        links: SyncerLinks,
+        tape: Tape,
+        journal: Journal,
+        ledger: Ledger,
+        sync_every: int,
+        outer_step: Callable[[], int],
+        send_remote: Callable[[int, sm.MergeCommand], None] | None = None,
+    ) -> None:
+        self._state = state
+        self._links = links
+        self._tape = tape
+        self._ledger = ledger
+        self._outer_step = outer_step
+        self._send_remote = send_remote
+        self.owner = FragmentOwner(state, journal)  # shard 0
+        self.detector = FaultDetector(state.layout.num_fragments, sync_every)
+        self._quiet_until: dict[int, float] = {}  # by learner
+        self._arrived: sm.UpdateArrived | None = None  # the update that is being handled
+        self._collected: dict[ms.RoundId, _Collected] = {}
+        self._merging: dict[ms.RoundId, MergeRound] = {}
+
+    @property
+    def is_merging(self) -> bool:
+        """Whether a merge has started and is not committed yet."""
+        return bool(self._merging)
+
+    def classify(self, arrived: sm.UpdateArrived) -> tuple[ms.Update, Verdict | None]:
+        """Validate an update. If it is rejected, return it with zero steps and tokens, together with the verdict.
+
+        Must be followed by :meth:`accept` or :meth:`drop`. Raises ``MessageError`` if the update is malformed.
+        """
+        self._arrived = arrived
+        message = arrived.update
+        if message.steps < 0 or message.tokens < 0:
+            raise MessageError(f"an update cannot have {message.steps} steps and {message.tokens} tokens")
+        if not message.steps:
+            return message, None
+        loss = self._ledger.account(arrived.learner_id).loss
+        verdict = self.detector.classify(arrived.learner_id, message, arrived.norm, loss=loss, problem=arrived.problem)
+        if verdict is None:
+            return message, None
+        self._refuse(arrived.learner_id, message, verdict)
+        return replace(message, steps=0, tokens=0), verdict
+
+    def _refuse(self, learner_id: int, message: ms.Update, verdict: Verdict) -> None:
+        self._ledger.account(learner_id).refuse(verdict, time.monotonic())
+        logger.info(
+            "[syncer · step %d] Rejected an update of learner %d: %s", self._outer_step(), learner_id, verdict.reason
+        )
+        self._tape.record(refusal_event(learner_id, message, verdict))
+        if verdict.action == "reset" and time.monotonic() >= self._quiet_until.get(learner_id, 0.0):
+            self._quiet_until[learner_id] = time.monotonic() + _WARN_EVERY_SECONDS
+            text = f"Learner {learner_id} is reset to the global parameters, because {verdict.reason}."
+            self._tape.warn(text, [learner_id])
+        self._links.send([learner_id], verdict.message_for(message))
+
+    def _compare(self, round_id: ms.RoundId) -> None:
+        if undecided := self.detector.close(round_id):
+            self._tape.warn(
+                f"The updates of learner {undecided[0]} are much larger than those of learner {undecided[1]}, and "
+                "neither their history nor their losses show which is wrong. Both are still merged. Compare their "
+                "learning rates, and stop the faulty one or use `hf-diloco evict`.",
+                sorted(undecided),
+            )
+
+    def accept(self, *, stale_anchor: bool) -> None:
+        """Add the update last passed to :meth:`classify` to its round."""
+        arrived = self._arrived
+        self._arrived = None
+        assert arrived is not None
+        learner_id = arrived.learner_id
+        message = arrived.update
+        weight = self._state.weight(message)
+        self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, stale_anchor))
+        collected = self._collected.setdefault(message.round, _Collected(message.fragment_index))
+        collected.bytes_received += arrived.num_bytes
+        account = self._ledger.account(learner_id)
+        trained = account.trained_by(message.update_id)
+        collected.participants.append(
+            participant(
+                learner_id, message, tokens_trained=trained, loss=account.loss, weight=weight, norm=arrived.norm
+            )
+        )
+
+    def drop(self) -> None:
+        """Release the update last passed to :meth:`classify`, unless it was accepted."""
+        arrived = self._arrived
+        self._arrived = None
+        if arrived is not None:
+            self._command(arrived.update.fragment_index, sm.DropUpdate(arrived.ticket))
+
+    def merge(self, action: MergeRound) -> list[events.Round]:
+        """Start a merge and return any merges that have completed, as :meth:`poll` does."""
+        self._compare(action.round)
+        self._merging[action.round] = action
+        index = action.fragment_index
+        self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants), action.shares))
+        return self.poll()
+
+    def poll(self) -> list[events.Round]:
+        """Commit and return the local shard's merges that have been written to disk."""
+        return [self.commit(report) for report in self.owner.poll()]
+
+    def commit(self, report: sm.Merged) -> events.Round:
+        """Commit a merge by writing it to the event tape. Only then may the result be sent to learners."""
+        action = self._merging.pop(report.round)
+        collected = self._collected.pop(report.round)
+        for one, norm in zip(collected.participants, report.norms, strict=True):
+            one.norm = norm  # differs from the norm on arrival if the anchor was stale
+        event = round_event(action, report, collected.participants, collected.bytes_received)
+        started_at = time.monotonic()
+        self._tape.record(event, durable=True)
+        now = time.monotonic()
+        cpu_seconds = report.update_seconds + report.merge_seconds
+        disk_seconds = report.disk_seconds + now - started_at
+        self._ledger.recent.add(now, action.fragment_index, cpu_seconds=cpu_seconds, disk_seconds=disk_seconds)
+        self._state.note_merge(action.fragment_index, journal_entry(event).result)
+        self._command(action.fragment_index, sm.Commit(action.fragment_index))
+        self._ledger.add_merge(collected.participants)
+        logger.debug(
+            "[syncer · step %d] Merged fragment %d from learners %s.",
+            self._outer_step(),
+            action.fragment_index,
+            self._ledger.last_participants,
+        )
+        return event
+
+    def abandon(self, fragment_indices: Sequence[int]) -> None:
+        """Stop waiting for merges on a failed shard."""
+        self._merging = {key: one for key, one in self._merging.items() if one.fragment_index not in fragment_indices}
+
+    def discard(self, round_id: ms.RoundId) -> None:
+        """Discard a round that closed without a merge."""
+        self._compare(round_id)
+        if collected := self._collected.pop(round_id, None):
+            self._command(collected.fragment_index, sm.Discard(round_id))
+
+    def _command(self, fragment_index: int, command: sm.MergeCommand) -> None:
+        if fragment_index in self._state.remote:
+            assert self._send_remote is not None
+            self._send_remote(fragment_index, command)
+        else:
+            self.owner.handle(command)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -1,0 +1,1 @@
+"""Measures a run's progress and health for the status."""

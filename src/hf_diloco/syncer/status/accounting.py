@@ -1,0 +1,358 @@
+"""Counts each learner's trained, merged and lost tokens for status reports and checkpoints."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from hf_diloco.protocol.messages import Hello, Progress
+from hf_diloco.protocol.syncer.fault_detection import Verdict
+from hf_diloco.protocol.syncer.members import RETIRED
+from hf_diloco.storage import events
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.saved_run import Evaluation, Facts, History, Workload
+from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.status.bottleneck import RecentMerges
+
+_RATE_SECONDS = 120.0  # long enough to span several steps of a large model
+_MIN_RATE_SECONDS = 2.0  # reports arrive in bursts
+_LATE_SECONDS = 10.0  # how long the status shows that a learner was late
+_REFUSED_SECONDS = 3600.0  # and why its updates were rejected
+_MIN_LATE_UPDATES = 3  # in a row, before the status shows it; single late updates are normal
+_SHOWN_EVALUATIONS = 30
+_MAX_RESTORABLE = 1000  # accounts of departed learners that are kept in memory, in case they return
+
+
+class Rate:
+    """Measures how fast a counter grows over a two-minute sliding window. Expects about one sample per second."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()
+        self._has_changed = False
+
+    def of(self, total: float, now: float) -> float | None:
+        """Record the counter's value and return its rate, or ``None`` if there are too few samples."""
+        if not self._has_changed and self._samples and total != self._samples[-1][1]:
+            self._has_changed = True
+            self._samples.clear()  # the first change may include training done while the syncer was down
+        self._samples.append((now, total))
+        while now - self._samples[0][0] > _RATE_SECONDS:
+            self._samples.popleft()
+        began_at, before = self._samples[0]
+        return (total - before) / (now - began_at) if now - began_at >= _MIN_RATE_SECONDS else None
+
+
+@dataclass
+class Account:
+    """Token counts of one learner. They are tracked per process, because a restart discards unmerged tokens."""
+
+    learner_id: int
+    host: str = ""
+    steps: int = 0
+    global_step: int = 0
+    loss: float | None = None
+    num_late: int = 0
+    num_refused: int = 0
+    num_resets: int = 0
+    num_resumes: int = 0  # processes that followed one that had left gracefully
+    num_learners: int = 1  # more in the account RETIRED
+    incarnation: str = ""  # of the latest process
+    has_ended: bool = False  # that process has left or the run is over, so none of its tokens are pending
+    trained: dict[str, int] = field(default_factory=dict)
+    merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
+    overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
+    dropped: dict[str, int] = field(default_factory=dict)  # neither held by the learner nor part of the model
+    paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
+    late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
+    refused: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # likewise
+    num_late_in_a_row: int = field(default=0, init=False)
+    token_rate: Rate = field(default_factory=Rate, init=False, compare=False)  # of the latest process
+    paused_rate: Rate = field(default_factory=Rate, init=False, compare=False)
+
+    def save(self) -> dict[str, Any]:
+        """Return the fields to store in a checkpoint, as keyword arguments for the constructor."""
+        return {item.name: copy.copy(getattr(self, item.name)) for item in dataclasses.fields(self) if item.init}
+
+    def begin(self, hello: Hello) -> int:
+        """Record that the learner connected, and return the number of tokens lost if its process was restarted."""
+        lost_before = self.tokens_lost
+        self.host = hello.host
+        has_left, self.has_ended = self.has_ended, False
+        if hello.incarnation != self.incarnation:  # a new process
+            self.num_resumes += has_left and self.incarnation in self.trained
+            self.incarnation = hello.incarnation
+            self.paused_seconds = 0.0
+            self.loss = None
+            self.token_rate, self.paused_rate = Rate(), Rate()
+        return max(self.tokens_lost - lost_before, 0)
+
+    def report(self, progress: Progress) -> None:
+        self.trained[self.incarnation] = max(self.trained.get(self.incarnation, 0), progress.tokens)
+        self.overwritten[self.incarnation] = progress.tokens_overwritten
+        # The learner counts a merge after the syncer does, so it can only be ahead if a recovery has lost merges.
+        dropped = math.floor(progress.tokens_accounted - self.merged.get(self.incarnation, 0.0))
+        if dropped > self._tokens_dropped:
+            self.dropped[self.incarnation] = dropped
+        self.steps = progress.steps
+        self.global_step = progress.global_step
+        self.paused_seconds = progress.paused_seconds
+        self.loss = self.loss if progress.loss is None else progress.loss
+
+    def trained_by(self, update_id: str) -> int:
+        return self.trained.get(update_id.partition("/")[0], 0)
+
+    def merge(self, participant: events.Participant, num_fragments: int) -> None:
+        self.num_late_in_a_row = 0
+        process = participant.incarnation
+        merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
+        # The learner may have died before reporting its last steps, or the count may come from an older checkpoint.
+        self.trained[process] = max(self.trained.get(process, 0), participant.tokens_trained, math.floor(merged))
+
+    @property
+    def tokens_trained(self) -> int:
+        """Total number of tokens trained by all processes with this learner ID."""
+        return sum(self.trained.values())
+
+    @property
+    def tokens_merged(self) -> int:
+        """Number of tokens whose updates were merged into the global parameters."""
+        return round(sum(self.merged.values()))
+
+    @property
+    def _tokens_dropped(self) -> int:
+        return max(self.overwritten.get(self.incarnation, 0), self.dropped.get(self.incarnation, 0))
+
+    @property
+    def tokens_pending(self) -> float:
+        """Number of tokens that the latest process still holds, and that can be merged later."""
+        if self.has_ended:
+            return 0.0
+        last = self.incarnation
+        return max(self.trained.get(last, 0) - self.merged.get(last, 0.0) - self._tokens_dropped, 0.0)
+
+    @property
+    def tokens_lost(self) -> int:
+        """Number of tokens that are missing because the learner exited or discarded them, or their merge was lost."""
+        return max(round(self.tokens_trained - sum(self.merged.values()) - self.tokens_pending), 0)
+
+    def reject(self, reason: str, now: float) -> None:
+        """Record that an update arrived too late to be merged. The learner's next update includes its changes."""
+        self.num_late += 1
+        self.num_late_in_a_row += 1
+        self.late = now, reason
+
+    def refuse(self, verdict: Verdict, now: float) -> None:
+        """Record that an update was rejected as faulty."""
+        self.num_refused += 1
+        self.num_resets += verdict.action == "reset"
+        self.refused = now, f"an update was rejected: {verdict.reason}"
+
+    def status(self, state: str, note: str, now: float) -> LearnerStatus:
+        is_late = self.num_late_in_a_row >= _MIN_LATE_UPDATES and now < self.late[0] + _LATE_SECONDS
+        was_late = self.late[1] if is_late else ""
+        was_refused = self.refused[1] if now < self.refused[0] + _REFUSED_SECONDS else ""
+        return LearnerStatus(
+            learner_id=self.learner_id,
+            state=state,
+            note=note or was_refused or was_late,
+            host=self.host,
+            global_step=self.global_step,
+            steps=self.steps,
+            loss=self.loss,
+            tokens_trained=self.tokens_trained,
+            tokens_merged=self.tokens_merged,
+            tokens_lost=self.tokens_lost,
+            tokens_overwritten=sum(self.overwritten.values()),
+            restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
+            updates_late=self.num_late,
+            updates_refused=self.num_refused,
+            resets=self.num_resets,
+        )
+
+
+class Ledger:
+    """Tracks the token counts of each learner and the merge statistics of the run."""
+
+    def __init__(self, num_fragments: int) -> None:
+        self.accounts: dict[int, Account] = {}
+        self.num_merges = 0
+        self.num_participants = 0  # summed over all merges
+        self.last_participants: list[int] = []
+        self.bytes_received = self.bytes_sent = 0  # payloads
+        self.evaluations: list[Evaluation] = []
+        self.recent = RecentMerges()
+        self.workload: Workload | None = None
+        self._num_fragments = num_fragments
+        self._restorable: dict[int, Account] = {}  # included in the account RETIRED, oldest first
+        self._rates: defaultdict[str, Rate] = defaultdict(Rate)
+
+    def begin(self, first_step: int) -> None:
+        """Record the step at which a new run begins. Call this before its first checkpoint."""
+        self.workload = Workload(first_step)
+
+    def restore(self, facts: Facts, history: History, merges: Iterable[events.Round]) -> None:
+        """Restore the counts from a checkpoint, then add the later ``merges`` that were recovered after a restart."""
+        self.accounts = {values["learner_id"]: Account(**values) for values in copy.deepcopy(facts.accounts)}
+        self.workload = facts.workload
+        self.num_merges = facts.num_merges
+        self.num_participants = facts.num_participants
+        self.bytes_received = facts.bytes_received
+        self.bytes_sent = facts.bytes_sent
+        self.evaluations = [*(Evaluation(*one) for one in facts.evaluations), *history.evaluations]
+        for merge in merges:
+            self.add_merge(merge.participants)
+            self.bytes_received += merge.bytes_received
+            self.bytes_sent += merge.bytes_published * len(merge.participants)
+            for participant in merge.participants:
+                account = self.account(participant.learner_id)
+                account.global_step = merge.version.outer_step
+                account.loss = participant.loss
+        for participant in (one for merge in history.merges for one in merge.participants):  # including lost merges
+            trained = self.account(participant.learner_id).trained
+            trained[participant.incarnation] = max(trained.get(participant.incarnation, 0), participant.tokens_trained)
+        for learner_id, incarnation in history.processes.items():
+            self.account(learner_id).incarnation = incarnation
+
+    def stored_in(self, facts: Facts) -> Facts:
+        """Return checkpoint metadata from which :meth:`restore` reads the current counts."""
+        return dataclasses.replace(
+            facts,
+            accounts=[account.save() for account in self.accounts.values()],
+            num_merges=self.num_merges,
+            num_participants=self.num_participants,
+            evaluations=list(self.evaluations),
+            bytes_received=self.bytes_received,
+            bytes_sent=self.bytes_sent,
+            workload=self.workload,
+        )
+
+    def keep_losses_of(self, later: Ledger) -> None:
+        """End all processes for a rollback from ``later`` to these counts.
+
+        Tokens that ``later`` had not merged are lost. Those that only it had merged are undone: they leave the
+        accounts, and the fork records their number.
+        """
+        for account in self.accounts.values():
+            account.trained = {process: round(merged) for process, merged in account.merged.items()}
+        for learner_id, reached in later.accounts.items():
+            account = self.accounts.setdefault(learner_id, Account(learner_id, num_learners=int(learner_id != RETIRED)))
+            account.incarnation, account.num_resumes = reached.incarnation, reached.num_resumes
+            for process, trained in reached.trained.items():
+                undone = reached.merged.get(process, 0.0) - account.merged.get(process, 0.0)
+                account.trained[process] = round(trained - undone)
+        self.end()
+
+    def drop_pending(self) -> None:
+        """End all processes, and remove their pending tokens from the accounts instead of counting them as lost."""
+        for account in self.accounts.values():
+            if pending := round(account.tokens_pending):
+                account.trained[account.incarnation] -= pending
+        self.end()
+
+    @property
+    def tokens_merged(self) -> int:
+        """Number of tokens in the global model."""
+        return sum(account.tokens_merged for account in self.accounts.values())
+
+    def tokens_planned(self, run_spec: RunSpec) -> int | None:
+        """Estimate the tokens of a run by steps in which every learner takes every step. Return ``None`` if unknown."""
+        workload, config = self.workload, run_spec.config
+        if workload is None or not workload.num_steps or config.total_steps is None or run_spec.num_epochs is not None:
+            return None
+        num_learners = max(config.expected_learners, workload.max_participants)
+        tokens_per_step = workload.num_tokens / workload.num_steps
+        return round((config.total_steps - workload.first_step) * num_learners * tokens_per_step)
+
+    def recount(self, merges: Iterable[events.Round]) -> None:
+        """Recompute the merge count and the merged token counts from the given merges."""
+        self.num_merges = self.num_participants = 0
+        for account in self.accounts.values():
+            account.merged = {}
+        for merge in merges:
+            self.add_merge(merge.participants)
+
+    def account(self, learner_id: int) -> Account:
+        """Return the :class:`Account` with a learner's token counts, creating it if needed."""
+        if returned := self._restorable.pop(learner_id, None):
+            # Its process reports its tokens since it started, which would otherwise be counted twice.
+            self._add_to_retired(returned, -1)
+            self.accounts[learner_id] = returned
+        elif learner_id not in self.accounts:
+            self.accounts[learner_id] = Account(learner_id)
+        return self.accounts[learner_id]
+
+    def retire(self, learner_id: int) -> None:
+        """Move the token counts of a departed learner into the account ``RETIRED``."""
+        if (account := self.accounts.pop(learner_id, None)) is None:
+            return
+        self._add_to_retired(account, 1)
+        self._restorable[learner_id] = account
+        if len(self._restorable) > _MAX_RESTORABLE:
+            del self._restorable[next(iter(self._restorable))]
+
+    def _add_to_retired(self, account: Account, sign: int) -> None:
+        total = self.accounts.setdefault(RETIRED, Account(RETIRED, num_learners=0, has_ended=True))
+        total.num_learners += sign
+        total.trained = {"": total.tokens_trained + sign * account.tokens_trained}
+        total.merged = {"": sum(total.merged.values()) + sign * sum(account.merged.values())}
+
+    def add_merge(self, participants: Sequence[events.Participant]) -> None:
+        for participant in participants:
+            self.account(participant.learner_id).merge(participant, self._num_fragments)
+        if self.workload is not None:
+            self.workload = self.workload._replace(
+                num_steps=self.workload.num_steps + sum(one.steps for one in participants),
+                num_tokens=self.workload.num_tokens + sum(one.tokens for one in participants),
+                max_participants=max(self.workload.max_participants, len(participants)),
+            )
+        self.num_merges += 1
+        self.num_participants += len(participants)
+        self.last_participants = sorted(participant.learner_id for participant in participants)
+
+    @property
+    def best_evaluation(self) -> Evaluation | None:
+        """The best evaluation result of the global model so far (lower scores are better)."""
+        return min(self.evaluations, key=lambda one: one.score, default=None)
+
+    def end(self) -> None:
+        """Mark all unmerged tokens as lost at the end of the run."""
+        for account in self.accounts.values():
+            account.has_ended = True
+
+    def rate(self, name: str, total: float, now: float) -> float | None:
+        """Record the current value of the counter ``name`` and return its rate of increase per second."""
+        return self._rates[name].of(total, now)
+
+    def status(self, members: Mapping[int, tuple[str, str]], now: float) -> Status:
+        """Build the run status from the counts. ``members`` maps learner IDs to their state and status message."""
+        learners = []
+        accounts = dict(self.accounts)
+        retired = accounts.pop(RETIRED, Account(RETIRED, num_learners=0))
+        for learner_id, account in sorted(accounts.items()):
+            paused = account.paused_rate.of(account.paused_seconds, now)
+            learner = account.status(*members.get(learner_id, ("absent", "")), now)
+            learner.tokens_per_second = account.token_rate.of(account.trained.get(account.incarnation, 0), now)
+            learner.computing = None if paused is None else max(1 - paused, 0.0)
+            learners.append(learner)
+        best = self.best_evaluation
+        return Status(
+            merges=self.num_merges,
+            last_participants=self.last_participants,
+            mean_participants=self.num_participants / self.num_merges if self.num_merges else None,
+            bytes_received=self.bytes_received,
+            bytes_sent=self.bytes_sent,
+            bytes_received_per_second=self.rate("received", self.bytes_received, now),
+            bytes_sent_per_second=self.rate("sent", self.bytes_sent, now),
+            eval_loss=self.evaluations[-1].loss if self.evaluations else None,
+            evaluations=[(one.outer_step, one.loss) for one in self.evaluations[-_SHOWN_EVALUATIONS:]],
+            best_evaluation=(best.outer_step, best.loss) if best else None,
+            learners=learners,
+            departed_learners=retired.num_learners,
+            departed_tokens_trained=retired.tokens_trained,
+            departed_tokens_merged=retired.tokens_merged,
+        )

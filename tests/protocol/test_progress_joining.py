@@ -1,0 +1,63 @@
+"""Tests for a learner whose run begins again before it has received any parameters."""
+
+from dataclasses import replace
+
+import pytest
+from rounds_learner import make_hello
+
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.local_fragment import AppliedVersion
+from hf_diloco.protocol.learner.state import LearnerState, OperationKind
+from hf_diloco.protocol.pace import Clock
+
+pytestmark = pytest.mark.fast
+
+WELCOME = ms.Welcome(
+    incarnation=1,
+    num_fragments=1,
+    sync_every=4,
+    outer_step=0,
+    total_steps=9,
+    on_arrival="carry",
+    wire_format="fp32",
+    expected_learners=1,
+    start_timeout_seconds=1.0,
+    run_key="new/0/9",
+)
+
+
+@pytest.fixture
+def state():
+    learner = LearnerState(0, replace(make_hello("a"), run_key="lost/0/9", resumed_at=5), Clock())
+    learner.link_up()
+    learner.handle(WELCOME, 0.0)
+    assert planned(learner) == [OperationKind.WELCOME]
+    return learner
+
+
+def planned(state):
+    return [operation.kind for operation in state.plan(1, 0.0)]
+
+
+def reconnect(state):
+    state.link_down(0.0)
+    return state.link_up()
+
+
+def test_learner_names_the_run_of_its_checkpoint_and_takes_the_new_settings(state):
+    assert reconnect(state).run_key == "lost/0/9"
+    state.handle(replace(WELCOME, run_key="newer/0/9"), 0.0)
+    assert planned(state) == [OperationKind.WELCOME]
+
+
+def test_learner_with_global_parameters_belongs_to_their_run_and_keeps_its_settings(state):
+    state.fragments[0].applied = AppliedVersion(0, ms.Version(1, 0), "")
+    assert reconnect(state).run_key == "new/0/9"
+    state.handle(WELCOME, 0.0)
+    assert planned(state) == []
+
+
+def test_request_for_the_initial_values_ends_with_its_connection(state):
+    state.handle(ms.SendValues(), 0.0)
+    reconnect(state)
+    assert planned(state) == []

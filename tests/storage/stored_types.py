@@ -1,0 +1,39 @@
+"""Describes the types of the records in a run directory.
+
+To pin those of a release: PYTHONPATH=CHECKOUT/src python stored_types.py > released_types/COMMIT.json
+"""
+
+import dataclasses
+import json
+import typing
+
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.shard_messages import FragmentInfo
+from hf_diloco.storage import events
+from hf_diloco.storage.run_format import RUN_FORMAT
+from hf_diloco.storage.saved_run import Facts
+from hf_diloco.syncer.status.accounting import Account
+
+
+def describe(kind, found):
+    """Return the name of a type, and add the fields of every record type in it to ``found``."""
+    if arguments := typing.get_args(kind):
+        origin = getattr(typing.get_origin(kind), "__name__", "Union").replace("UnionType", "Union")
+        return f"{origin}[{', '.join(describe(argument, found) for argument in arguments)}]"
+    if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields") or hasattr(kind, "__struct_fields__"):
+        hints = typing.get_type_hints(kind)
+        found[kind.__name__] = "; ".join(f"{name}: {describe(hint, found)}" for name, hint in hints.items())
+    return getattr(kind, "__name__", repr(kind))
+
+
+def stored_types():
+    """Return the run format and the fields of every stored record type."""
+    found = {}
+    for kind in (Facts, Account, FragmentInfo, Hello, SyncerConfig, *events.KINDS.values()):
+        describe(kind, found)
+    return {"format": RUN_FORMAT, "types": dict(sorted(found.items()))}
+
+
+if __name__ == "__main__":
+    print(json.dumps(stored_types(), indent=1))

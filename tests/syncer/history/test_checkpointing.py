@@ -1,0 +1,23 @@
+"""Tests for the order of the writes that make up a checkpoint."""
+
+import os
+from unittest.mock import MagicMock
+
+import pytest
+
+from hf_diloco.storage import events
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.checkpointing import Checkpointer
+
+pytestmark = pytest.mark.fast
+
+
+def test_events_before_a_checkpoint_are_flushed_first(tmp_path, monkeypatch):
+    flushed, flushed_before_save = [], []
+    monkeypatch.setattr(os, "fdatasync", lambda file: flushed.append(os.fstat(file).st_size))
+    tape, saver = Tape(tmp_path / "tape.jsonl"), MagicMock()
+    saver.begin.side_effect = lambda *args, **options: flushed_before_save.extend(flushed)
+    tape.record(events.Layout(num_fragments=3))
+    Checkpointer(saver, MagicMock(), MagicMock(), tape, MagicMock()).begin()
+    tape.close()
+    assert flushed_before_save == [tape.size_bytes]

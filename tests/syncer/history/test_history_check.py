@@ -1,0 +1,74 @@
+"""Tests for recognizing the checkpoints and parameters of another history."""
+
+import pytest
+
+from hf_diloco import SyncerConfig
+from hf_diloco.protocol.ancestry import Ancestry, Fork, Relation
+from hf_diloco.protocol.messages import Hello, Version
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+
+pytestmark = pytest.mark.fast
+
+ANCESTRY = Ancestry(
+    "b",
+    (
+        Fork("branch", "a", 10, 2),
+        Fork("rollback", "b", 20, 4),
+        Fork("rollback", "b", 50, 6),
+        Fork("restore", "b", 60, 100),
+    ),
+)
+
+
+def hello(held=(), **fields):
+    return Hello(incarnation="x", host="", shapes=(("w", (4,)),), constants_digest="", total_steps=900,
+                 num_shards=None, library_version="", global_step=0, held=held, **fields)  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("run_key", "step", "expected"),
+    [
+        ("", 99, Relation.OWN),
+        ("a/0/9", 5, Relation.PARENT),
+        ("c/6/9", 5, Relation.FOREIGN),
+        ("b/0/9", 20, Relation.OWN),
+        ("b/0/9", 21, Relation.UNDONE),
+        ("b/4/9", 50, Relation.OWN),
+        ("b/4/9", 51, Relation.UNDONE),
+        (ANCESTRY.run_key(9), 99, Relation.OWN),
+    ],
+)
+def test_checkpoint_is_judged_by_the_rollbacks_after_it(run_key, step, expected):
+    assert ANCESTRY.relation(run_key, step) is expected
+
+
+@pytest.mark.parametrize(
+    ("run_key", "version", "reason"),
+    [
+        ("c/0/9", (100, 5), "another run"),
+        ("a/0/9", (1, 5), "another run"),
+        ("b/4/9", (5, 55), "rolled back to step 50"),
+        ("b/6/9", (100, 71), "only at step 70"),
+    ],
+)
+def test_running_learner_of_another_history_is_refused(run_key, version, reason):
+    refusal = refusal_of_running(hello((Version(*version),), run_key=run_key), ANCESTRY, 70)
+    assert reason in refusal.reason
+    assert refusal.is_run_lost == (reason == "another run")
+
+
+@pytest.mark.parametrize("version", [(0, 0), (7, 500), (100, 70)])
+def test_running_learner_rejoins_after_a_restore(version):
+    assert refusal_of_running(hello((Version(*version),), run_key="b/6/9"), ANCESTRY, 70) is None
+
+
+@pytest.mark.parametrize(
+    ("run_key", "began_at", "is_refused", "warns"),
+    [("c/0/9", 0, True, True), ("c/0/9", 100, False, True), ("c/0/9", 298, False, False), ("b/6/9", 0, False, False)],
+)
+def test_newer_checkpoint_of_a_lost_run_is_not_replaced_silently(run_key, began_at, is_refused, warns):
+    run_spec = RunSpec.from_first(SyncerConfig(sync_every=8), 0, hello(resumed_at=began_at))
+    arguments = hello(run_key=run_key, resumed_at=300), ANCESTRY, run_spec, 0
+    assert bool(refusal_of_checkpoint(*arguments)) == is_refused
+    assert bool(checkpoint_warning(1, *arguments)) == warns

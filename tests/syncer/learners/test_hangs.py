@@ -1,0 +1,67 @@
+"""Tests for what the syncer does about a learner that is connected but takes no steps."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.syncer.learners import evaluation
+from hf_diloco.syncer.learners.hangs import Hangs, only_stalled_remain
+
+pytestmark = pytest.mark.fast
+
+
+class Run:
+    """Learner 0 is asked to evaluate at time 0, and takes no further step. Learner 1 takes one each second."""
+
+    def __init__(self, monkeypatch, step_seconds=1.0):
+        self.now = 0
+        monkeypatch.setattr(evaluation, "time", Mock(monotonic=lambda: self.now))
+        self.members = {
+            who: Member(who, "a", [], training=True, progressed_at=0.0, step_seconds=step_seconds) for who in (0, 1)
+        }
+        rounds = Mock(members=self.members, phase="training", config=Mock(eval_every=100))
+        rounds.present = lambda now: [member for member in self.members.values() if member.present(now)]
+        self.tape = Mock()
+        self.hangs = Hangs(self.members, self.tape)
+        self.hangs.record_progress(0, 0)
+        self.evaluations = evaluation.EvaluationSchedule(rounds, Mock(), self.tape, Mock(), 0)
+        self.evaluations.request_if_due(100)
+
+    def evaluator_at(self, until, *, is_alive=False):
+        while self.now < until:
+            self.now += 1
+            self.members[1].progressed_at = self.now
+            if is_alive:
+                self.hangs.record_progress(0, self.now)
+            self.hangs.check(self.now)
+            self.evaluations.withdraw_if_stuck(self.hangs.hung, self.now)
+            self.evaluations.request_if_due(100 + self.now)
+        return self.evaluations.evaluator
+
+
+def test_evaluation_moves_on_if_the_learner_never_begins_it(monkeypatch):
+    run = Run(monkeypatch)
+    assert [run.evaluator_at(29), run.evaluator_at(30)] == [0, 1]
+
+
+@pytest.mark.parametrize(("step_seconds", "limit"), [(1, 300), (80, 800)])
+def test_long_evaluation_is_kept_until_it_hangs(monkeypatch, step_seconds, limit):
+    run = Run(monkeypatch, step_seconds)
+    run.evaluations.confirm(0)
+    assert run.evaluator_at(3600, is_alive=True) == run.evaluator_at(3600 + limit - 1) == 0
+    run.tape.warn.assert_not_called()
+    assert run.evaluator_at(3600 + limit) == run.evaluator_at(5600) == 1
+    (warning,) = run.tape.warn.call_args_list
+    assert warning.args[0].startswith("Learner 0 appears to hang")
+    assert run.hangs.notes(run.now) == {0: "hung: no progress for 2000 s"}
+    run.hangs.record_progress(0, run.now)
+    assert run.hangs.notes(run.now) == {}
+
+
+def test_export_waits_for_working_learners_only(monkeypatch):
+    run = Run(monkeypatch)
+    run.evaluator_at(60)
+    assert not only_stalled_remain(run.members, run.now)
+    run.members[1].released = True
+    assert only_stalled_remain(run.members, run.now)

@@ -1,0 +1,159 @@
+"""Tests for the warnings about missed merges, lost tokens and loss spikes."""
+
+import math
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from hf_diloco import SyncerConfig
+from hf_diloco.launcher.outcome import RunResult, caveats
+from hf_diloco.monitoring.formatting import brief_lines
+from hf_diloco.protocol.messages import Version
+from hf_diloco.protocol.syncer.fault_detection import Verdict
+from hf_diloco.protocol.syncer.loss_spikes import SpikeDetector
+from hf_diloco.protocol.syncer.members import HeldFragment, Member
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.status.accounting import Ledger
+from hf_diloco.syncer.status.health import RunHealth
+
+pytestmark = pytest.mark.fast
+
+NUM_FRAGMENTS, STEP_SECONDS = 8, 30.0
+
+
+class Run:
+    """Four learners, and a merge of one fragment at each step."""
+
+    def __init__(self, path, **settings):
+        self.warnings, self.ledger = [], Ledger(NUM_FRAGMENTS)
+        self.members = [
+            Member(who, "a", [HeldFragment() for _ in range(NUM_FRAGMENTS)], training=True, num_held=NUM_FRAGMENTS)
+            for who in range(4)
+        ]
+        for member in self.members:
+            member.step_seconds = STEP_SECONDS
+        tape = SimpleNamespace(warn=self.warnings.append)
+        self.health = RunHealth(SyncerConfig(sync_every=8, **settings), self.ledger, tape, RunDirectory(path))
+
+    def train(self, merged=range(4), loss=lambda step: None):
+        participants = [events.Participant(learner_id=who, update_id="a/1", steps=8, tokens=8) for who in merged]
+        for step in range(1, 101):
+            for member in self.members:
+                member.steps = int(step * STEP_SECONDS / member.step_seconds)
+                self.ledger.account(member.learner_id).loss = loss(step)
+            at, index = Version(1, step), step % NUM_FRAGMENTS
+            merge = events.Round(round=at, fragment_index=index, version=at, digest="", participants=participants)
+            self.health.record_merge(merge, self.members, step * STEP_SECONDS)
+        self.health.describe(status := Status(state="training"))
+        return status
+
+
+def shown(status):
+    """Return the lines of the summary, which the terminal must also show."""
+    summary = caveats(RunResult(finished=False, failed_learners={}, model_dir=None, resumable=True), status, [])
+    terminal = " ".join(" ".join(brief_lines(status)).split())
+    assert all(line in terminal for line in summary)
+    return summary
+
+
+@pytest.mark.parametrize(
+    ("settings", "changes", "remedy"),
+    [
+        ({"max_grace_seconds": 10.0}, {}, "--max-grace-seconds"),
+        ({}, {"step_seconds": 3 * STEP_SECONDS}, "smaller batch"),
+        ({}, {"fragments": [HeldFragment(reachable=False)] * NUM_FRAGMENTS}, "--advertise"),
+        ({}, {}, "--wire-format"),
+    ],
+)
+def test_missed_merges_are_explained_once(tmp_path, settings, changes, remedy):
+    run = Run(tmp_path, **settings)
+    for member in run.members[2:]:
+        vars(member).update(changes)
+    status = run.train(merged=(0, 1))
+    assert status.participation == 0.5
+    assert ["Learners 2, 3 missed" in text and remedy in text for text in run.warnings + shown(status)] == [True, True]
+
+
+@pytest.mark.parametrize(
+    "changes", [{"linked": False}, {"finished": True}, {"num_held": 0}, {"step_seconds": 10 * STEP_SECONDS}]
+)
+def test_learners_with_nothing_to_merge_or_with_faults_miss_no_merge(tmp_path, changes):
+    run = Run(tmp_path)
+    vars(run.members[2]).update(changes)
+    run.ledger.account(3).refuse(Verdict("reject", "too large"), math.inf)
+    status = run.train(merged=(0, 1))
+    assert (status.participation, run.warnings, shown(status)) == (1.0, [], [])
+
+
+@pytest.mark.parametrize(
+    ("counts", "remedy"),
+    [({"restarts": 9}, "SIGTERM"), ({"resets": 2}, "faulty"), ({"tokens_overwritten": 400}, "--on-arrival carry")],
+)
+def test_lost_tokens_are_explained_but_pending_ones_are_not(counts, remedy):
+    learner = LearnerStatus(tokens_trained=2000, tokens_merged=600, tokens_lost=400, **counts)
+    status = Status(state="training", outer_step=100, sync_every=24, learners=[learner])
+    (line,) = shown(status)
+    assert line.startswith("Only 60% of the trained tokens")
+    assert remedy in line
+    learner.tokens_lost = 20
+    assert shown(status) == []
+
+
+@pytest.mark.parametrize(
+    ("kept", "advice"),
+    [
+        ({"hourly": [10], "checkpoints": [50, 55, 62]}, "-to 50. That checkpoint will soon be replaced"),
+        ({"joint": [20, 40], "checkpoints": [62]}, "--rollback-to 40."),
+        ({"checkpoints": [62]}, "No checkpoint from before"),
+    ],
+)
+def test_spike_names_a_checkpoint_from_before_its_cause(tmp_path, kept, advice):
+    for kind, steps in kept.items():
+        for step in steps:
+            (tmp_path / kind / f"step-{step:08d}").mkdir(parents=True)
+    run = Run(tmp_path)
+    assert run.train(loss=lambda step: 2.0 - 1e-5 * step + 0.7 * (step > 60)).loss_spikes == 1
+    (warning,) = run.warnings
+    assert "from 2 to 2.7 since step 60" in warning
+    assert advice in warning
+
+
+def spikes_of(loss, num_learners):
+    detector, rng = SpikeDetector(), random.Random(0)
+    found = (detector.add(step, {who: loss(who, step, rng) for who in range(num_learners)}) for step in range(500))
+    return [spike.last_usual_step for spike in found if spike]
+
+
+def falling(step, rng):
+    return 2 + 8 * math.exp(-step / 15) + rng.gauss(0, 0.03)
+
+
+@pytest.mark.parametrize("num_learners", [1, 4])
+def test_each_spike_is_reported_once(num_learners):
+    def loss(who, step, rng):
+        return who + falling(step, rng) + 4 * (60 < step < 90 or 300 < step < 310)
+
+    assert spikes_of(loss, num_learners) == pytest.approx([60, 300], abs=2)
+
+
+def test_gradual_divergence_is_reported():
+    steps = spikes_of(lambda who, step, rng: falling(step, rng) + 0.05 * max(step - 200, 0), 4)
+    assert steps == pytest.approx([200], abs=3)
+
+
+@pytest.mark.parametrize("num_learners", [1, 2, 4])
+@pytest.mark.parametrize(
+    "loss",
+    [
+        pytest.param(lambda who, step, rng: falling(step, rng) + 9 * (step == 200), id="one bad batch"),
+        pytest.param(lambda who, step, rng: falling(step, rng) + (who == 0 and step > 200), id="harder data on one"),
+        pytest.param(lambda who, step, rng: rng.lognormvariate(-1, 1), id="small batches"),
+        pytest.param(lambda who, step, rng: rng.gauss(0, 0.001) + 0.05 * (step > 200), id="close to zero"),
+        pytest.param(lambda who, step, rng: rng.choice([None, math.nan, 2.0]), id="unknown"),
+    ],
+)
+def test_healthy_losses_are_no_spike(loss, num_learners):
+    assert spikes_of(loss, num_learners) == []
