@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import graphlib
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -30,7 +31,7 @@ LAYERS = (
     ("integrations", "simulate", "report"),
     ("chaos", "monitoring"),
     ("launcher",),
-    ("cli",),
+    ("cli", "legacy"),
 )
 MAY_IMPORT = {
     package: {below for lower in LAYERS[:height] for below in lower}
@@ -69,6 +70,16 @@ def test_packages_import_only_lower_layers(path):
     # Only the version may be imported from the top-level package.
     ours = {name.split(".")[1] for name in imported_names(path) if name.startswith("hf_diloco.")} - {"__version__"}
     assert ours <= MAY_IMPORT[part] | {part}
+
+
+def test_imported_libraries_are_declared():
+    project = (Path(__file__).parents[1] / "pyproject.toml").read_text()
+    for_users = project[project.index("\ndependencies = ") : project.index("\ndev = ")]
+    declared = {name.replace("-", "_") for name in re.findall(r'"([\w-]+)>=', for_users)}
+    imported = {name.partition(".")[0] for path in MODULES for name in imported_names(path)}
+    libraries = imported - sys.stdlib_module_names - {"hf_diloco"}
+    distributions = {"pyyaml" if name == "yaml" else name for name in libraries}
+    assert distributions - declared == {"deepspeed", "peft"}, "these are imported only if the script uses them"
 
 
 def module_name(path: Path) -> str:

@@ -221,15 +221,21 @@ MOVED_NAMES = {
     "cli.guard.stop_signals": "processes.guard.stop_signals",
     "cli.options.script_words": "cli.options.script_command",
     "cli.shared.settings.script_words": "cli.options.script_command",
+    "core.data_bookmark.write_bookmark": "legacy.data.write_bookmark",
     "core.own_fragment.Cut": "protocol.learner.local_fragment.PendingUpdate",
     "core.own_fragment.OwnFragment": "protocol.learner.local_fragment.LocalFragment",
     "core.own_fragment.Settled": "protocol.learner.local_fragment.AppliedVersion",
     "core.own_fragment.Shipped": "protocol.learner.local_fragment.SentUpdate",
+    "data.fingerprint.is_one_shot": "legacy.data.is_one_shot",
+    "data.fingerprint.stream_fingerprint": "legacy.data.stream_fingerprint",
+    "data.fingerprint.stream_fingerprints": "legacy.data.stream_fingerprints",
+    "data.fingerprint.table_fingerprints": "legacy.data.table_fingerprints",
     "data.open_shard.OpenShard": "data.readers.files.open_file.OpenFile",
     "data.shard_mixer.ShardMixer": "data.readers.files.mixer.FileMixer",
     "data.shard_names.ShardName": "data.readers.files.names.FileName",
     "data.shard_reader.ShardBatch": "data.readers.files.reader.FileBatch",
     "data.shard_reader.ShardReader": "data.readers.files.reader.FileReader",
+    "data.sharding.unsharded": "legacy.data.unsharded",
     "data.split_stream.MAX_OPEN_SHARDS": "data.readers.files.split_stream.MAX_OPEN_FILES",
     "data.split_stream.Shard": "data.readers.files.split_stream.StreamFile",
     "data.split_stream.WeightedShards": "data.readers.files.split_stream.WeightedFiles",
@@ -277,6 +283,7 @@ MOVED_NAMES = {
     "storage.saved_run.put_newer_aside": "storage.saved_run.archive_newer_checkpoints",
     "storage.saved_run.run_of_step": "storage.saved_run.run_at_step",
     "storage.saved_run.traces": "storage.saved_run.read_history",
+    "syncer.disk.rollback.pending_rollback": "legacy.rollback.pending_rollback",
     "syncer.merge.updates.Inspector": "protocol.syncer.fault_detection.FaultDetector",
     "syncer.roster.Terms": "storage.run_spec.RunSpec",
     "syncer.run.Run": "syncer.run.RunCoordinator",
@@ -292,6 +299,8 @@ def moved_attributes(module_name: str) -> Callable[[str], Any]:
     old_module = module_name.removeprefix(_PREFIX)
 
     def resolve(name: str) -> Any:
+        if name == "__all__" and old_module in MOVED_MODULES:  # for `from module import *`
+            return _public_names(old_module)
         candidates = [f"{module}.{name}" for module in MOVED_MODULES.get(old_module, [])]
         if moved := MOVED_NAMES.get(f"{old_module}.{name}"):
             candidates = [moved]
@@ -304,6 +313,13 @@ def moved_attributes(module_name: str) -> Callable[[str], Any]:
         raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
 
     return resolve
+
+
+def _public_names(old_module: str) -> list[str]:
+    names = {old.rpartition(".")[2] for old in MOVED_NAMES if old.rpartition(".")[0] == old_module}
+    for new_module in MOVED_MODULES[old_module]:
+        names.update(vars(importlib.import_module(_PREFIX + new_module)))
+    return sorted(name for name in names if not name.startswith("_"))
 
 
 def renamed(**new_names: str) -> Callable[[_Class], _Class]:

@@ -86,6 +86,12 @@ def test_old_import_paths_work_with_a_warning():
         assert not hasattr(importlib.import_module(f"hf_diloco.{old}"), "no_such_name")
 
 
+def test_star_imports_of_moved_modules_work():
+    names = {}
+    exec("from hf_diloco.syncer.disk.tape import *", names)
+    assert names["read_tape"] is read_tape
+
+
 @pytest.fixture(scope="module")
 def current_run(tmp_path_factory):
     """Train with the current code, and return the run directory and the Trainer metrics."""
