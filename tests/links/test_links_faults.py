@@ -166,7 +166,7 @@ def test_disconnect_reason_is_delivered_despite_slow_listener(pair: tuple) -> No
 def test_interrupted_transfers_do_not_corrupt_payloads(pair: tuple, transport: str) -> None:
     syncer, link = pair
     payloads = [payload_of(40 << 20, seed) for seed in range(2)]
-    number, arrived = 0, 0
+    number, num_arrived = 0, {syncer: 0, link: 0}
     for attempt in range(9):
         for _ in range(3):
             payload = payloads[number % 2]
@@ -189,8 +189,9 @@ def test_interrupted_transfers_do_not_corrupt_payloads(pair: tuple, transport: s
                     assert is_whole(event)
                     assert number_of(event) > last
                     last = number_of(event)
-                    arrived += 1
+                    num_arrived[end] += 1
                     event.release()
+    assert min(num_arrived.values()) < number - 3, "no transfer was interrupted"  # three were awaited separately
     payload = payloads[0]
     link.send(signed(payload, number), payload)
     assert is_whole(until(syncer, lambda event: isinstance(event, Received) and number_of(event) == number))

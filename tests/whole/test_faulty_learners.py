@@ -71,7 +71,8 @@ def test_eviction_outlasts_a_restart_and_can_be_undone(tmp_path):
             link.close()
 
     assert_evicted(at={10: lambda: evict(path, 0, "--reason", "bad\nmemory")})
-    assert world.syncer.status()["state"] == "no learners", "the run waits for a replacement"
+    # The syncer sends the refusal before it has finished handling the eviction.
+    wait_until(lambda: world.syncer.status()["state"] == "no learners", "the run to wait for a replacement")
     world.kill_syncer()
     world.restart_syncer()
     assert_evicted()

@@ -70,7 +70,7 @@ def test_outage_of_the_store_does_not_stop_training(tmp_path):
     world.await_warning("The upload to the mirror failed")
     world.await_merges(times=2)
     assert world.syncer.status()["mirror_step"] is None
-    assert "cannot be used" in world.syncer.status()["mirror_error"]
+    wait_until(lambda: "cannot be used" in (world.syncer.status()["mirror_error"] or ""), "the error in the status")
     (tmp_path / "mirror").unlink()
     wait_until(lambda: world.syncer.status()["mirror_step"], "an upload")
     assert world.syncer.status()["mirror_age_seconds"] >= 0

@@ -59,7 +59,7 @@ def test_dead_shard_delays_only_its_fragments(tmp_path):
     world = Training(tmp_path, checkpoint_every_seconds=0.1, keep_checkpoints=1)
     world.kill_shards(1)
     world.await_warning("shard 1 disconnected")
-    assert world.syncer.status()["unavailable_shards"] == [1]
+    wait_until(lambda: world.syncer.status()["unavailable_shards"] == [1], "the status of the shard")
     num_merges, num_checkpoints = len(world.tape("round")), len(world.tape("checkpoint"))
     world.await_merges(0, 2, 3, 5, times=3)
     wait_until(lambda: len(world.tape("checkpoint")) > num_checkpoints + 1, "checkpoints without the shard")
