@@ -72,7 +72,7 @@ def test_buffer_with_different_dtype_is_accepted():
 @pytest.mark.parametrize(
     ("name", "value", "why"),
     [
-        ("other", torch.zeros(2), "no buffer of this model"),
+        ("other", torch.zeros(2), "not a buffer of this model"),
         ("norm.running_mean", torch.zeros(3), "another dtype or shape"),
         ("norm.running_mean", torch.zeros(2).int(), "another dtype or shape"),
         ("norm.running_mean", torch.tensor([0.0, torch.nan]), "NaN"),

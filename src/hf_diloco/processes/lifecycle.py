@@ -89,7 +89,8 @@ def report_hang(path: str) -> None:
 
 
 def _append(path: str, kind: EventKind, detail: str = "") -> None:
-    with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:  # /proc may hide the guard
+    # The path is under the guard's /proc entry, which a process in a container or of another user cannot open.
+    with contextlib.suppress(OSError), open(path, "ab", buffering=0) as file:
         file.write(json.dumps(Event(kind, os.getpid(), detail)).encode() + b"\n")
 
 

@@ -340,7 +340,8 @@ class Needs:
         """
         own = self.shard_fraction * self.checkpoint
         if finishes:
-            last = self.checkpoint - self.join + max(self.join - own, 0)  # the export follows the pruning
+            # The oldest checkpoint is deleted before the model is exported, so the export can use its space.
+            last = self.checkpoint - self.join + max(self.join - own, 0)
         else:
             fallback = self.checkpoint if self.config.syncer_shards > 1 else 0
             last = self.checkpoint + fallback + self.join  # with the previous export

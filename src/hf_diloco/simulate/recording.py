@@ -230,7 +230,8 @@ class Recording:
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
         process = self._by_incarnation[event.incarnation]
-        if process.data_plan is None or not process.last_arrivals:  # a learner keeps its plan once it holds a fragment
+        # Every connection brings a data plan, but a learner ignores new ones once it has received parameters.
+        if process.data_plan is None or not process.last_arrivals:
             process.data_plan = event.plan
 
     def _on_data(self, number: int, event: events.Data) -> None:

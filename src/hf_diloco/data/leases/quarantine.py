@@ -83,7 +83,7 @@ class Suspect:
 
 @dataclass
 class Quarantine:
-    """The watched, suspect and skipped positions of one dataset."""
+    """The examples of one dataset that may have caused a failure, by the states in this module's table."""
 
     watched: SpanSet = field(default_factory=SpanSet)
     suspects: list[Suspect] = field(default_factory=list)

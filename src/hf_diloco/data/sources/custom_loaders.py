@@ -52,7 +52,7 @@ def sampler_source(
     try:
         order = SamplerOrder(sampler=sampler, num_batches=len(sampler), is_per_rank=is_per_rank)
     except TypeError:
-        # Reseeding could not give such a sampler different batches in each learner.
+        # A sampler that ignores the seed yields the same batches on all learners, so they are divided as a stream.
         if not wraps_iterator(sampler) and not _depends_on_seed(sampler):
             return batch_stream_source(loader, batches_per_step)
         raise NotDistributableError(f"the sampler {name} has no length") from None

@@ -46,7 +46,10 @@ def ask(host: str, port: int, token: Token, timeout: float, *, megabytes: int = 
             run_id, line = file.readline().decode().strip(), file.readline()
             sent = time.monotonic()
             if len(file.read()) != megabytes * len(_PIECE):
-                raise MessageError(f"the syncer at {host}:{port} sent an incomplete response")
+                raise MessageError(
+                    f"the syncer at {host}:{port} sent an incomplete response. Check that it is still running, "
+                    "and try again"
+                )
         return Answer(json.loads(line), sent - began, time.monotonic() - sent, run_id if run_id.isalnum() else "")
 
 

@@ -108,7 +108,7 @@ class LocalFragment:
     accounted_tokens: int = 0
     applied: InModel = field(default_factory=InModel)
     changed_at: int = 0  # inner step at which the global parameters last changed
-    interval_steps: int = 0  # between that change and the one before
+    interval_steps: int = 0  # inner steps between the last two changes of the global parameters
     diverged_at: int | None = None  # see `Update`
 
     @property

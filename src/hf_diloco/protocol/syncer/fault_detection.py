@@ -279,7 +279,7 @@ class FaultDetector:
         return [list(peaks) for peaks in self._peaks]
 
     def restore(self, *earlier: Sequence[Sequence[float]]) -> None:
-        """Restore the bound on the norm from one or more saved :attr:`norms`."""
+        """Load saved :attr:`norms`, so that a restarted syncer still recognizes an update that is too large."""
         for norms in earlier:
             for index, given in enumerate(norms[: len(self._peaks)]):
                 self._add_peaks(index, given)

@@ -74,7 +74,7 @@ class InitialModel:
         if ours is not None and ours.is_floating_point() and value.is_floating_point():
             value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another dtype
         if ours is None or (ours.dtype, ours.shape) != (value.dtype, value.shape):
-            raise MessageError(f"{message.name[:80]!r} is no buffer of this model, or of another dtype or shape")
+            raise MessageError(f"{message.name[:80]!r} is not a buffer of this model, or has another dtype or shape")
         if not bool(torch.isfinite(value).all()):
             raise MessageError(f"the buffer {message.name!r} holds NaN or infinite values")
         self._statistics.setdefault(learner_id, {})[message.name] = value

@@ -121,7 +121,10 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
     else:
         sources = {in_file: part.prefix + name for in_file, name in part.adapter_names.items()}
     if missing := set(sources.values()) - all_shapes.keys():
-        raise DiLoCoError(f"{min(missing)!r} is part of the adapter, but the run has no such tensor.")
+        raise DiLoCoError(
+            f"{min(missing)!r} is part of the adapter, but the run has no such tensor. Use the adapter that the "
+            "training script saved in its output directory instead."
+        )
     shapes = {name: all_shapes[source] for name, source in sources.items()}
     is_pretrained = part.is_pretrained and part.adapter_names is None
     skeleton = None
