@@ -50,7 +50,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=2048, help="the hidden size, which each matrix has as one side")
     parser.add_argument("--learners", type=int, default=8)
     parser.add_argument("--wire-format", nargs="+", default=["bf16", "int4", "int2"])
-    parser.add_argument("--merge", default="auto", help="the merge rule")
+    parser.add_argument("--merge", default="balanced", help="the merge rule")
     parser.add_argument("--threads", type=int, default=2, help="the thread count to compare with one thread")
     parser.add_argument("--merges", type=int, default=15)
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit")

@@ -91,11 +91,11 @@ def test_result_is_independent_of_thread_count():
 @pytest.mark.parametrize(
     ("settings", "num_learners", "head", "is_orthogonal"),
     [
-        ({}, 2, "lm_head", True),
-        ({}, 1, "lm_head", False),
+        ({"merge": "auto"}, 2, "lm_head", True),
+        ({"merge": "auto"}, 1, "lm_head", False),
         ({"merge": "rda"}, 2, "lm_head", False),
-        ({}, 2, "classifier", False),
-        ({}, 2, "base_model.model.score.modules_to_save.default", False),
+        ({"merge": "auto"}, 2, "classifier", False),
+        ({"merge": "auto"}, 2, "base_model.model.score.modules_to_save.default", False),
         ({"merge": "orthogonal"}, 2, "classifier", True),
     ],
 )
@@ -110,15 +110,15 @@ def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_o
 @pytest.mark.parametrize(
     ("settings", "num_learners", "head", "factor"),
     [
-        ({}, 4, "lm_head", 1.5),
-        ({}, 4, "classifier", 2),
-        ({}, 2, "classifier", 2),
-        ({}, 1, "classifier", 1),
-        ({"outer_boost": 0.5}, 2, "classifier", 1.5),
+        ({"merge": "auto"}, 4, "lm_head", 1.5),
+        ({"merge": "auto"}, 4, "classifier", 2),
+        ({"merge": "auto"}, 2, "classifier", 2),
+        ({"merge": "auto"}, 1, "classifier", 1),
+        ({"merge": "auto", "outer_boost": 0.5}, 2, "classifier", 1.5),
         ({"merge": "orthogonal"}, 4, "classifier", 1.5),
     ],
 )
-def test_default_gives_a_classifier_an_orthogonalized_step_with_the_full_boost(settings, num_learners, head, factor):
+def test_auto_gives_a_classifier_an_orthogonalized_step_with_the_full_boost(settings, num_learners, head, factor):
     update, value = random(8, 20), torch.zeros(160)
     layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**settings))

@@ -19,15 +19,15 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize(
     ("given", "rule"),
     [
-        ({}, "auto"),
+        ({}, "balanced"),
         ({"merge": "rda"}, "rda"),
         ({"outer_lr": 1.0}, "rda"),
         ({"outer_momentum": 0.0}, "rda"),
         ({"outer_lr": 0.5, "merge": "orthogonal"}, "orthogonal"),
-        ({"preset": "low-bandwidth"}, "auto"),
+        ({"preset": "low-bandwidth"}, "balanced"),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, "rda"),
         ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "auto"),
-        ({"preset": "low-bandwidth", "wire_format": "bf16", "outer_boost": 0}, "auto"),
+        ({"preset": "low-bandwidth", "wire_format": "bf16", "outer_boost": 0}, "balanced"),
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
 )
@@ -66,7 +66,7 @@ def test_invalid_outer_boost_is_rejected(boost):
 
 
 def test_stored_run_keeps_its_preset_values(tmp_path):
-    stored = config_to_dict(SyncerConfig(preset="low-bandwidth", sync_every=100, wire_format="int4"))
+    stored = config_to_dict(SyncerConfig(preset="low-bandwidth", merge="auto", sync_every=100, wire_format="int4"))
     del stored["outer_boost"]
     directory = RunDirectory(tmp_path)
     directory.config.write_text(json.dumps(stored))

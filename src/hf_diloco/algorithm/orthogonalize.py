@@ -42,10 +42,12 @@ def is_orthogonalized(merge: str, parameter_names: Iterable[str], outer_boost: f
     A classifier learns along a few dominant directions, which orthogonalization shortens. `auto` therefore applies it
     to a classifier only if a boost makes up for that (see docs/quality.md).
     """
-    return merge == "orthogonal" or (merge == "auto" and (outer_boost > 0 or not is_classifier(parameter_names)))
+    if merge == "auto":
+        return outer_boost > 0 or not is_classifier(parameter_names)
+    return merge in ("balanced", "orthogonal")
 
 
-def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
+def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0) -> None:
     """Orthogonalize the matrices of a fragment's merged pseudogradient in place.
 
     Embeddings, vectors and scalars are left unchanged. Convolution kernels are flattened to one row per output channel,
@@ -55,10 +57,11 @@ def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str) -> None:
         step: The merged pseudogradient as a flat fp32 vector.
         fragment: The fragment that defines the tensor shapes.
         wire_format: The format in which the updates were sent, which determines the noise floor.
+        min_gain: No singular value is multiplied by less than this.
     """
     with single_thread():
         for group in _groups(batches(step, fragment)):
-            equalize_(group, wire_format)
+            equalize_(group, wire_format, min_gain)
 
 
 def _groups(all_batches: Iterable[Tensor]) -> Iterator[list[Tensor]]:
@@ -111,11 +114,11 @@ def _matrices(tensor: Tensor) -> tuple[Tensor, ...]:
     return (tensor.flatten(1),)
 
 
-def equalize_(group: Sequence[Tensor], wire_format: str) -> None:
+def equalize_(group: Sequence[Tensor], wire_format: str, min_gain: float = 0.0) -> None:
     """Orthogonalize batches from :func:`batches` in place. All their blocks must have the same number of rows."""
     sources = [blocks.clone() for blocks in group]  # compact, even for the columns of a tall matrix
     grams = torch.cat([torch.bmm(source, source.mT) for source in sources])
-    mixings = torch.split(mixing_matrices(grams, wire_format), [len(blocks) for blocks in group])
+    mixings = torch.split(mixing_matrices(grams, wire_format, min_gain), [len(blocks) for blocks in group])
     for blocks, source, mixing in zip(group, sources, mixings, strict=True):
         if blocks.is_contiguous():
             torch.bmm(mixing, source, out=blocks)
@@ -123,7 +126,7 @@ def equalize_(group: Sequence[Tensor], wire_format: str) -> None:
             blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
 
 
-def mixing_matrices(gram: Tensor, wire_format: str) -> Tensor:
+def mixing_matrices(gram: Tensor, wire_format: str, min_gain: float = 0.0) -> Tensor:
     """Compute U (S' / S) Uᵀ for a batch of Gram matrices Y Yᵀ. Only their lower triangles are read."""
     mean_square = gram.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
     # A block that is zero, or whose squares leave the range of fp32, is multiplied by the identity.
@@ -137,5 +140,5 @@ def mixing_matrices(gram: Tensor, wire_format: str) -> Tensor:
     # A direction's weight ramps up between one and two times the floor, which keeps the map continuous.
     weights = (squares.sqrt() / floors - 1).clamp_(0, 1)
     level = (weights * squares).sum(1, keepdim=True) / weights.sum(1, keepdim=True)
-    gains = (squares.lerp(level, weights) / squares).sqrt_()
+    gains = (squares.lerp(level, weights) / squares).sqrt_().clamp_(min=min_gain)
     return torch.bmm(directions * gains[:, None], directions.mT)

@@ -45,6 +45,7 @@ class OuterStep(NamedTuple):
     momentum: float
     keeps_length: bool  # lr is still to be multiplied by `length_ratio`
     orthogonalizes: bool
+    min_gain: float = 0.0  # of the orthogonalization
 
 
 class OuterOptimizer:
@@ -73,9 +74,10 @@ class OuterOptimizer:
         self._momentum = momentum
         self._nesterov = nesterov
         self._buffers: dict[str, Tensor] = {}  # b above
-        self._orthogonalize: Callable[[Tensor], None] | None = None
+        self._orthogonalize: Callable[..., None] | None = None
         self._boost = 0.0
         self._boosts_fully = False
+        self._is_balanced = False
 
     @classmethod
     def for_fragment(
@@ -88,6 +90,7 @@ class OuterOptimizer:
         optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
         optimizer._boost = config.outer_boost
         optimizer._boosts_fully = config.merge == "auto" and is_classifier(layout.shapes)
+        optimizer._is_balanced = config.merge == "balanced"
         if is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment, wire_format=config.wire_format)
         return optimizer
@@ -111,7 +114,7 @@ class OuterOptimizer:
             step = self.begin_step(name, num_learners, scale)
             pseudogradient = pseudogradients[name]
             if self._orthogonalize and step.orthogonalizes:
-                self._orthogonalize(pseudogradient)
+                self._orthogonalize(pseudogradient, min_gain=step.min_gain)
             if step.buffer is None:
                 for moving, delta in _slabs(step.value, pseudogradient):
                     yield moving.sub_(delta, alpha=step.lr)
@@ -132,6 +135,7 @@ class OuterOptimizer:
         value = self._values[name]
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
+        boost = 1 + self._boost * boost_share
         is_first = name not in self._buffers
         if not momentum:
             self._buffers.pop(name, None)
@@ -141,10 +145,11 @@ class OuterOptimizer:
             value=value,
             buffer=self._buffers.get(name),
             is_first=is_first,
-            lr=self._lr * (1 + self._boost * boost_share) * scale,
+            lr=self._lr * boost * scale,
             momentum=momentum,
             keeps_length=self._momentum is None,
             orthogonalizes=self._orthogonalize is not None and num_learners > 1,
+            min_gain=1 / boost if self._is_balanced else 0.0,
         )
 
     def state_dict(self) -> dict[str, Tensor]:

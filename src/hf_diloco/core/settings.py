@@ -40,7 +40,7 @@ class _DefaultRate(float):
     """Marks a float as a default, so that a preset may replace it."""
 
 
-MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average")
+MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
     # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
@@ -103,10 +103,10 @@ class SyncerConfig:
         "longer often misses merges. Default: the limit follows the measured step and transfer times.",
     )
     merge: str = _setting(
-        _DefaultText("auto"),
+        _DefaultText("balanced"),
         "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
-        "rda-per-tensor (as in the paper), average, or auto (orthogonal, except that a model with a classification "
-        "head gets rda if outer_boost is 0). If an outer optimizer setting is given, the default is rda.",
+        "balanced (orthogonal, but dominant directions keep their length), rda-per-tensor (as in the paper), "
+        "average, or auto (the default up to 0.5). If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
         _DefaultText("carry"),

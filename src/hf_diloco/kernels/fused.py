@@ -196,7 +196,7 @@ class FusedArithmetic(Arithmetic):
         delta = _Operand(merged, size)
         step = outer.begin_step("value", num_learners, scale)
         if step.orthogonalizes:
-            self.orthogonalize_(merged, fragment, wire_format)
+            self.orthogonalize_(merged, fragment, wire_format, step.min_gain)
         buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)
         lr = float(step.lr)
         momentum = float(step.momentum)
@@ -220,13 +220,13 @@ class FusedArithmetic(Arithmetic):
         operands = [delta, buffer, *written, _Operand(difference, size, wire_format, is_written=True)]
         return difference, _digest(published, self._map(publish, size, operands))
 
-    def orthogonalize_(self, step: Tensor, fragment: Fragment, wire_format: str) -> None:
+    def orthogonalize_(self, step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0) -> None:
         """Orthogonalize in place, like :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`."""
         assert step.is_contiguous()
         assert step.dtype == torch.float32
         batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS)]
         with orthogonalize.single_thread():
-            for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format), batches):
+            for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format, min_gain=min_gain), batches):
                 pass
 
     def _run(
@@ -282,18 +282,18 @@ class _FusedAccumulator(MergeAccumulator):
             super()._scale_sum(factors)
 
 
-def _equalize_(blocks: Tensor, wire_format: str) -> None:
+def _equalize_(blocks: Tensor, wire_format: str, min_gain: float) -> None:
     """Orthogonalize a batch of matrices in place, using PyTorch for any part that does not fill a 32 x 32 tile."""
     num_blocks, height, length = blocks.shape
     if height != BLOCK_ROWS:
-        orthogonalize.equalize_([blocks], wire_format)
+        orthogonalize.equalize_([blocks], wire_format, min_gain)
         return
     layout, stride = ("wide", blocks.stride(1)) if blocks.stride(2) == 1 else ("tall", blocks.stride(2))
     arguments = blocks.numpy(), stride, layout, num_blocks, length // BLOCK_ROWS
     rest = blocks[:, :, length - length % BLOCK_ROWS :].contiguous()
     gram = torch.bmm(rest, rest.mT)
     matrices.add_gram(*arguments, gram.numpy())
-    mixing = orthogonalize.mixing_matrices(gram, wire_format).contiguous()
+    mixing = orthogonalize.mixing_matrices(gram, wire_format, min_gain).contiguous()
     matrices.mix(*arguments, mixing.numpy())
     if rest.numel():
         blocks[:, :, -rest.shape[2] :] = torch.bmm(mixing, rest)
