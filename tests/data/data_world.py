@@ -354,7 +354,7 @@ class Learner:
                 progress.clock.total_steps = progress.welcome.total_steps
             self.is_nan &= operation.kind is not OperationKind.START_OVER
             progress.clock.advance_to(operation.outer_step)
-        for action in progress.settle(steps, steps, [(operation, "live") for operation in operations]):
+        for action in progress.record_executed(steps, steps, [(operation, "live") for operation in operations]):
             self.perform(action)
         if self.cursor is None and progress.has_begun:
             self.open(progress.welcome.data)

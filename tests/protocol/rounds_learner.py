@@ -223,7 +223,7 @@ class Learner:
         if len(self._planned) > self.speed.lag:
             steps, operations = self._planned.popleft()
             done = [(operation, self._execute(operation)) for operation in operations]
-            for action in self.progress.settle(steps, steps, done):
+            for action in self.progress.record_executed(steps, steps, done):
                 self._perform(action)
 
     def _execute(self, operation: Operation) -> Value | None:

@@ -14,12 +14,12 @@ pytestmark = pytest.mark.fast
 def test_steps_overwritten_after_training_are_reported_before_the_acknowledgement():
     state = LearnerState(0, make_hello("a"), Clock())
     state.fragments = [LocalFragment(0)]
-    state.settle(3, 30, [])
+    state.record_executed(3, 30, [])
     state.final_messages()
 
     applied = AppliedVersion(0, ms.Version(2, 0), "", discards_progress=True)
     write = Operation(OperationKind.WRITE, settled=[applied])
-    report, acknowledgement = state.settle(0, 0, [(write, None)])
+    report, acknowledgement = state.record_executed(0, 0, [(write, None)])
     assert (report.tokens, report.tokens_overwritten) == (30, 30)
     assert acknowledgement is applied
-    assert state.settle(0, 0, []) == []
+    assert state.record_executed(0, 0, []) == []

@@ -8,6 +8,7 @@ from rounds_by_hand import at_first_round, finish_round, make_update
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Applied, Version
+from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
 from hf_diloco.protocol.syncer.shares import WorkShares
@@ -20,7 +21,9 @@ def test_restarted_syncer_counts_the_steps_of_learners_that_have_left(num_left, 
     config = SyncerConfig(num_fragments=1)
     members = Members(config)
     for learner_id in range(1 + num_left):
-        members[learner_id] = Member(learner_id, "a", [HeldFragment()], left=learner_id > 0)
+        members[learner_id] = Member(learner_id, "a", [HeldFragment()])
+        if learner_id > 0:
+            members[learner_id].transition(Event.LEAVES)
     update = SimpleNamespace(fragment_index=0, diverged_at=10, steps=60, tokens=120)
     assert WorkShares(config, members, [Version(1, 30)]).of_merge({0: update}, 0.0)[-1] == share
 

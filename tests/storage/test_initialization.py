@@ -28,18 +28,18 @@ def test_running_stats_are_averaged_and_counters_are_copied():
         )  # resent after reconnecting; the last one counts
         take(ours, learner_id, "norm.running_mean", torch.tensor([mean, -mean]))
         take(ours, learner_id, "norm.count", torch.tensor(count))
-    assert ours.settle({3: 300, 1: 100, 7: 5000}) is None
+    assert ours.average_buffers({3: 300, 1: 100, 7: 5000}) is None
     assert torch.equal(ours.constants["norm.running_mean"], torch.tensor([2.0, -2.0]))
     assert ours.constants["norm.count"] == 10
     assert torch.equal(ours.constants["frozen"], torch.ones(3))
-    assert ours.settled
+    assert ours.has_new_buffers
 
 
 def test_warns_if_running_stats_are_missing():
     ours = initial_model()
-    assert ours.settle({0: 0}) is None, "no learner has trained"
+    assert ours.average_buffers({0: 0}) is None, "no learner has trained"
     take(ours, 0, "frozen", torch.full((3,), 2.0))
-    assert "(norm.count, norm.running_mean)" in ours.settle({0: 10})
+    assert "(norm.count, norm.running_mean)" in ours.average_buffers({0: 10})
     assert torch.equal(ours.constants["norm.running_mean"], torch.zeros(2))
 
 
@@ -51,21 +51,21 @@ def test_running_stats_from_finished_learners_take_precedence():
     ours.on_leave(0)
     ours.on_leave(1)
     ours.on_leave(3)
-    assert ours.settle({0: 10, 1: 10, 2: 10}) is None
+    assert ours.average_buffers({0: 10, 1: 10, 2: 10}) is None
     assert torch.equal(ours.constants["norm.running_mean"], torch.full((2,), 7.0))
     assert ours.constants["norm.count"] == 5
     alone = initial_model()
     for learner_id, mean in ((0, 1.0), (1, 3.0)):
         take(alone, learner_id, "norm.running_mean", torch.full((2,), mean))
         alone.on_leave(learner_id)
-    assert "(norm.count)" in alone.settle({0: 10, 1: 10})
+    assert "(norm.count)" in alone.average_buffers({0: 10, 1: 10})
     assert torch.equal(alone.constants["norm.running_mean"], torch.full((2,), 2.0))
 
 
 def test_buffer_with_different_dtype_is_accepted():
     ours = initial_model()
     take(ours, 0, "norm.running_mean", torch.ones(2, dtype=torch.bfloat16))
-    ours.settle({0: 1})
+    ours.average_buffers({0: 1})
     assert torch.equal(ours.constants["norm.running_mean"], torch.ones(2))
 
 

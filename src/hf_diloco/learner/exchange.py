@@ -96,7 +96,7 @@ def _add_differences(value: Tensor, payload: Tensor, wire_format: str) -> None:
             part.add_(step)
 
 
-@renamed(last_words="final_messages")
+@renamed(last_words="final_messages", settle="complete_boundary")
 class Exchange:
     """Manages the connection to the syncer, the background threads and the ``LearnerState``."""
 
@@ -188,13 +188,13 @@ class Exchange:
         per_step = max(math.ceil(len(self.fragments) / welcome.sync_every), _BURST_SIZE // largest)
         return max(min(per_step, (1 + has_lag) * per_step - self.progress.num_cuts), 0)
 
-    def settle(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
+    def complete_boundary(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
         """Record the step count, token count and completed operations, and send any resulting messages."""
         for _, live in done:
             if live is not None:
                 self._work.put(live.result)  # resolve even an unused snapshot: other ranks may be sending it
         with self._changed:
-            actions = self.progress.settle(steps, tokens, done)
+            actions = self.progress.record_executed(steps, tokens, done)
             self._has_news = self._has_news or bool(done)
         settled = [action for action in actions if isinstance(action, AppliedVersion)]
         for one in settled:

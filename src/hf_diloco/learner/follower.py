@@ -101,7 +101,7 @@ class Follower(Rank):
                 "of rank 0 for the cause."
             )
 
-    def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
+    def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
         """Do nothing, because rank 0 tracks progress."""
 
     def _on_welcome(self) -> tuple[ms.Welcome, Sequence[Fragment]]:

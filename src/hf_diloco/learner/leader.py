@@ -317,8 +317,8 @@ class Leader(Rank):
         """Return the learner's metrics; see :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
         return self._exchange.metrics()
 
-    def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
-        self._exchange.settle(agreed.steps, agreed.tokens, done)
+    def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
+        self._exchange.complete_boundary(agreed.steps, agreed.tokens, done)
 
     def _apply(self, operation: Operation) -> Snapshot | None:
         # With `overwrite` or a small H, a merge discards only a step or two, which ordinary training also reverses.

@@ -183,7 +183,7 @@ class Rank(ABC):
         self.has_failed = self.has_failed or agreed.control is Control.FAILED
         if self._ranks.size > 1:
             self._was_interrupted = self._was_interrupted or agreed.interrupted
-        self._settle(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
+        self._record_executed(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
         return agreed
 
     def _flush_plan(self) -> Plan:
@@ -275,7 +275,7 @@ class Rank(ABC):
         """Report evaluation results for the global model. The values are None if there is no evaluation set."""
 
     @abstractmethod
-    def _settle(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
+    def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
         """Record the operations that were executed after a training step, along with any snapshots they produced."""
 
     @abstractmethod

@@ -125,8 +125,10 @@ class Replay:
                     self._learners[event.learner_id].is_connected = False
                 elif event is None:
                     self._check_progress()
-            self.state.settle()
-            self.initial_model.settle({learner_id: learner.tokens for learner_id, learner in self._learners.items()})
+            self.state.reset_to_published()
+            self.initial_model.average_buffers(
+                {learner_id: learner.tokens for learner_id, learner in self._learners.items()}
+            )
         finally:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
 

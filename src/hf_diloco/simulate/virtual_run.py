@@ -290,7 +290,7 @@ class VirtualRun:
                 self._executor.discard(action.round)
                 self._participants.pop(action.round, None)
             elif isinstance(action, SaveFinal):
-                self.state.settle()
+                self.state.reset_to_published()
                 actions.extend(self._rounds.saved(self.now))
         self._schedule_tick()
 
@@ -465,7 +465,7 @@ class VirtualLearner:
 
     def _boundary(self, *, steps: int, tokens: int) -> None:
         planned = self._progress.plan(1 << 30, self._run.now)
-        for action in self._progress.settle(steps, tokens, [(one, self._execute(one)) for one in planned]):
+        for action in self._progress.record_executed(steps, tokens, [(one, self._execute(one)) for one in planned]):
             self._perform(action)
 
     def _execute(self, operation: Operation) -> Tensor | None:

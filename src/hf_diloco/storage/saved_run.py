@@ -130,7 +130,7 @@ def save_run(
         "fingerprint": run_spec.layout.fingerprint, "facts": msgspec.to_builtins(facts), "fragments": described,
     }  # fmt: skip
     num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in initial_model.constants.values())
-    linked = earlier if num_bytes >= _LINK_FROM_BYTES and not initial_model.settled else None
+    linked = earlier if num_bytes >= _LINK_FROM_BYTES and not initial_model.has_new_buffers else None
 
     def groups() -> Generator[tuple[str, Mapping[str, Tensor] | Path]]:
         if linked is None:

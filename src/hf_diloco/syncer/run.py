@@ -492,12 +492,13 @@ class RunCoordinator:
         if (remote := self.checkpointer.collect(self._wait)) is None:
             return
         if self.rounds.phase == "saving":
-            self.state.settle()
+            self.state.reset_to_published()
             self.ledger.end()
             self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
         self._overlap.measure()
-        if warning := self.initial_model.settle({who: row.tokens_trained for who, row in self.ledger.accounts.items()}):
+        tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}
+        if warning := self.initial_model.average_buffers(tokens):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
         self.saved = True

@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.syncer.learners import evaluation
 from hf_diloco.syncer.learners.hangs import Hangs, only_stalled_remain
@@ -18,7 +19,8 @@ class Run:
         self.now = 0
         monkeypatch.setattr(evaluation, "time", Mock(monotonic=lambda: self.now))
         self.members = {
-            who: Member(who, "a", [], training=True, progressed_at=0.0, step_seconds=step_seconds) for who in (0, 1)
+            who: Member(who, "a", [], instruction=Instruction.TRAIN, progressed_at=0.0, step_seconds=step_seconds)
+            for who in (0, 1)
         }
         rounds = Mock(members=self.members, phase="training", config=Mock(eval_every=100))
         rounds.present = lambda now: [member for member in self.members.values() if member.present(now)]
@@ -63,5 +65,5 @@ def test_export_waits_for_working_learners_only(monkeypatch):
     run = Run(monkeypatch)
     run.evaluator_at(60)
     assert not only_stalled_remain(run.members, run.now)
-    run.members[1].released = True
+    run.members[1].transition(Event.RELEASE_SENT)
     assert only_stalled_remain(run.members, run.now)

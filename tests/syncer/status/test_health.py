@@ -12,6 +12,7 @@ from hf_diloco.monitoring.formatting import brief_lines
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.loss_spikes import SpikeDetector
+from hf_diloco.protocol.syncer.member_states import Instruction
 from hf_diloco.protocol.syncer.members import HeldFragment, Member
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
@@ -30,7 +31,13 @@ class Run:
     def __init__(self, path, **settings):
         self.warnings, self.ledger = [], Ledger(NUM_FRAGMENTS)
         self.members = [
-            Member(who, "a", [HeldFragment() for _ in range(NUM_FRAGMENTS)], training=True, num_held=NUM_FRAGMENTS)
+            Member(
+                who,
+                "a",
+                [HeldFragment() for _ in range(NUM_FRAGMENTS)],
+                instruction=Instruction.TRAIN,
+                num_held=NUM_FRAGMENTS,
+            )
             for who in range(4)
         ]
         for member in self.members:

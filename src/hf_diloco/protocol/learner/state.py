@@ -5,9 +5,9 @@
 - To apply a global update, it decodes the ``Arrival`` from ``handle``, calls ``decoded``, and runs the operation
   returned by ``plan``.
 - To compare the model with a checksum from the syncer, it runs the read from ``plan``, checks the ``Arrival`` from
-  ``settle``, and passes the result to ``decoded``.
-- To send a local update, it runs the read from ``plan``, encodes the ``PendingUpdate`` from ``settle``, and passes the
-  payload to ``encoded``.
+  ``record_executed``, and passes the result to ``decoded``.
+- To send a local update, it runs the read from ``plan``, encodes the ``PendingUpdate`` from ``record_executed``, and
+  passes the payload to ``encoded``.
 
 An operation is planned at a step boundary and executed either immediately (one rank) or at a later boundary (several
 ranks). Planning updates the fragment's ``version`` and ``anchor`` (its last global parameters). Steps and tokens are
@@ -26,7 +26,7 @@ The learner as a whole has three independent states. A row gives the old state, 
                 any        Released                     released; done when `has_final_values`
     reset       NONE       UpdateRefused(start_over)    WANTED; `plan` waits until no arrival is being decoded
                 WANTED     plan                         PLANNED; `plan` returns nothing else
-                PLANNED    settle                       NONE, or WANTED if it was requested again
+                PLANNED    record_executed              NONE, or WANTED if it was requested again
 """
 
 from __future__ import annotations
@@ -114,6 +114,7 @@ Action = ms.Message | SentUpdate | Arrival | PendingUpdate | AppliedVersion
     ever_linked="link.was_up",
     **{name: f"link.{name}" for name in ("num_connections", "down_since")},
     **{name: f"counters.{name}" for name in Counters.__dataclass_fields__},
+    settle="record_executed",
 )
 class LearnerState:
     """Tracks a learner's synchronization state and plans the operations to run between training steps.
@@ -416,7 +417,7 @@ class LearnerState:
             OperationKind.START_OVER, outer_step=max(one.version.outer_step for one in settled), settled=settled
         )
 
-    def settle(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
+    def record_executed(self, steps: int, tokens: int, done: Iterable[tuple[Operation, Any]]) -> list[Action]:
         """Record the steps and operations that were completed at a step boundary.
 
         Args:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig
 from hf_diloco.protocol.messages import Released, Send, Stop, Version
+from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
@@ -33,8 +34,8 @@ class Ending:
         actions: list[Send] = []
         if self.phase != "training" or (self._finish_at is not None and now >= self._finish_at):
             for member in self._members.values():
-                if member.linked and member.training and not member.finished and not member.stop_sent:
-                    member.stop_sent = True
+                if member.linked and member.instruction is Instruction.TRAIN and not member.finished:
+                    member.transition(Event.STOP_SENT)
                     actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
 
@@ -79,7 +80,7 @@ class Ending:
         for member in self._members.values():
             versions = [held.version for held in member.fragments]
             if member.linked and not member.released and versions == list(current):
-                member.released = True
+                member.transition(Event.RELEASE_SENT)
                 member.released_at = now
                 if self._uploader is None:
                     self._uploader = member.learner_id

@@ -11,6 +11,8 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import RoundId, Version
 from hf_diloco.protocol.pace import Average
+from hf_diloco.protocol.syncer import member_states as states
+from hf_diloco.protocol.syncer.member_states import Activity, Connection, Event, Instruction
 
 IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
 IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
@@ -71,16 +73,12 @@ class Member:
     learner_id: int
     incarnation: str
     fragments: list[HeldFragment]
-    linked: bool = True
-    left: bool = False  # left permanently
+    connection: Connection = Connection.CONNECTED
+    instruction: Instruction = Instruction.WAIT
+    activity: Activity = Activity.ACTIVE
     linked_at: float = 0.0  # when it last connected
     absent_since: float = 0.0  # when it last disconnected
     absent_because: str = ""  # why it last disconnected
-    training: bool = False  # it was sent `Start`
-    stop_sent: bool = False
-    finished: bool = False  # waits for the final values
-    out_of_data: bool = False  # waits until data is available or the run has completed its epochs
-    released: bool = False
     released_at: float = 0.0
     global_step: int = 0
     steps: int = 0
@@ -94,7 +92,47 @@ class Member:
     apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
-    is_leaving: bool = False  # it has sent `Leaving` on this connection
+
+    def transition(self, event: Event) -> None:
+        """Change the learner's states according to the tables in ``member_states``."""
+        self.connection = states.CONNECTION_TRANSITIONS[self.connection].get(event, self.connection)
+        self.instruction = states.INSTRUCTION_TRANSITIONS[self.instruction].get(event, self.instruction)
+        self.activity = states.ACTIVITY_TRANSITIONS[self.activity].get(event, self.activity)
+
+    @property
+    def linked(self) -> bool:
+        """Whether the learner is connected."""
+        return self.connection in states.LINKED
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the learner has sent ``Leaving`` on its current connection."""
+        return self.connection is Connection.LEAVING
+
+    @property
+    def left(self) -> bool:
+        """Whether the learner has left permanently."""
+        return self.connection is Connection.LEFT
+
+    @property
+    def training(self) -> bool:
+        """Whether the learner was sent ``Start``."""
+        return self.instruction in states.STARTED
+
+    @property
+    def released(self) -> bool:
+        """Whether the learner was told that it may exit."""
+        return self.instruction in states.RELEASED
+
+    @property
+    def finished(self) -> bool:
+        """Whether the learner has completed its training."""
+        return self.activity in states.FINISHED
+
+    @property
+    def out_of_data(self) -> bool:
+        """Whether the learner received no data for its last request, and has none left."""
+        return self.activity in states.OUT_OF_DATA
 
     def hold(self, fragment_index: int, version: Version | None) -> None:
         """Record which version of a fragment the learner has. ``None`` means that it has no usable version."""
@@ -114,17 +152,18 @@ class Member:
 
     def idle_at(self) -> float | None:
         """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""
-        if self.finished or self.out_of_data or self.to_merge or self.progressed_at is None:
+        if self.activity is not Activity.ACTIVE or self.to_merge or self.progressed_at is None:
             return None
         return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
 
     def present(self, now: float) -> bool:
-        if not (self.linked and self.healed and self.training) or self.released:
+        """Return whether the learner can take part in a round."""
+        if not (self.connection in states.LINKED and self.instruction in states.IN_ROUNDS and self.healed):
             return False
         if self.progressed_at is not None and now < self.progressed_at + IDLE_SECONDS:
             return True  # the usual case, which is checked for every learner after every message
         idle_at = self.idle_at()
-        return self.finished or self.out_of_data or bool(self.to_merge) or (idle_at is not None and now < idle_at)
+        return self.activity is not Activity.ACTIVE or bool(self.to_merge) or (idle_at is not None and now < idle_at)
 
     def hangs(self, now: float) -> bool:
         """Return whether the learner is connected but is not training, finishing or leaving."""
@@ -216,7 +255,7 @@ class Members(dict[int, Member]):
         """
         if self._config.min_quorum == 1:
             return 1
-        num_done = sum(member.left or member.finished or member.out_of_data for member in self.values())
+        num_done = sum(member.left or member.activity is not Activity.ACTIVE for member in self.values())
         num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done
         return max(min(self._config.min_quorum, num_others), 1)
 

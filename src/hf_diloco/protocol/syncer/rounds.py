@@ -1,10 +1,10 @@
 """Syncer-side protocol state machine (Algorithm 2 of the paper).
 
 ``Rounds`` takes messages and returns actions. It does no I/O, never blocks and takes the time as an argument, so real
-runs, simulations and tests use the same code. Its learner-side counterpart is ``core.progress.LearnerState``.
+runs, simulations and tests use the same code. Its counterpart is ``protocol.learner.state.LearnerState``.
 
-After every input, ``_settle`` recomputes all pending work from the current state, so that reordered or lost messages
-cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
+After every input, ``_next_actions`` recomputes all pending work from the current state, so that reordered or lost
+messages cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.ending import Ending, SaveFinal
 from hf_diloco.protocol.syncer.flow import Flow
+from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.open_rounds import (
     AcceptUpdate,
@@ -100,14 +101,13 @@ class Rounds:
         self.has_values = recovered is not None
         for learner_id in set(recovered.known_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
-            member.linked = False
-            member.training = True
+            member.transition(Event.START_SENT)
+            member.transition(Event.DISCONNECTS)
             member.absent_since = now
             member.absent_because = "has not reconnected since the run resumed"
         for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
-            member.linked = False
-            member.left = True
+            member.transition(Event.LEAVES)
         self._supplier: int | None = None
         self._first_healed_at: float | None = None
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
@@ -132,20 +132,20 @@ class Rounds:
             self._join(learner_id, message, now)
         elif (member := self.members.get(learner_id)) is not None:
             self._dispatch(member, message, now)
-        return self._settle(now)
+        return self._next_actions(now)
 
     def merged(self, round_id: RoundId, now: float) -> list[Action]:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
         if (round := self.open_rounds.take_merged(round_id)) is not None:
             self._take_version(round, now)
-        return self._settle(now)
+        return self._next_actions(now)
 
     def saved(self, now: float) -> list[Action]:
         """Record that the initial or final parameters are on disk, and return the next actions."""
         self.has_values = True
         self._supplier = None
         self._ending.saved(now)
-        return self._settle(now)
+        return self._next_actions(now)
 
     def eviction(self, learner_id: int, reason: str) -> ms.Goodbye | None:
         """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
@@ -160,7 +160,7 @@ class Rounds:
         """Record that a learner connected to or disconnected from the shard that owns these fragments."""
         if (member := self.members.get(learner_id)) is not None:
             self._reconnect(member, fragment_indices, is_up)
-        return self._settle(now)
+        return self._next_actions(now)
 
     def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
         """Handle a shard failure by cancelling the rounds of its fragments. Learners keep their progress."""
@@ -170,7 +170,7 @@ class Rounds:
             self._reconnect(member, fragment_indices, False)
             if member.to_merge:  # a leaving learner's answers may have been in the cancelled rounds
                 member.to_merge.update(fragment_indices)
-        return self._settle(now)
+        return self._next_actions(now)
 
     def _reconnect(self, member: Member, fragment_indices: Sequence[int], is_up: bool) -> None:
         for fragment_index in fragment_indices:
@@ -181,7 +181,7 @@ class Rounds:
 
     def tick(self, now: float) -> list[Action]:
         """Return the actions that are due at time ``now``. Should be called when ``wake_at`` is reached."""
-        return self._settle(now)
+        return self._next_actions(now)
 
     @property
     def phase(self) -> str:
@@ -216,11 +216,11 @@ class Rounds:
             case ms.Progress():
                 self._on_progress(member, message, now)
             case ms.DataRequest():
-                member.out_of_data = message.is_waiting
+                member.transition(Event.LACKS_DATA if message.is_waiting else Event.HAS_DATA)
                 if message.is_waiting and not message.is_settled and not member.to_merge:
                     self._on_leaving(member, now)  # the clock may not advance, so its merges would never fall due
             case ms.Leaving():
-                member.is_leaving = True
+                member.transition(Event.ANNOUNCES_LEAVING)
                 self._on_leaving(member, now)
             case ms.Goodbye():
                 self._on_goodbye(member, message, now)
@@ -253,13 +253,10 @@ class Rounds:
         self.open_rounds.forget_asks(learner_id)
         if self._supplier == learner_id:
             self._supplier = None  # its partial upload was discarded when the previous connection dropped
-        member.linked = True
-        member.stop_sent = False
-        member.released = False
+        member.transition(Event.CONNECTS)
         member.linked_at = now
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model(shape for _, shape in hello.shapes)
-        member.is_leaving = False
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
         member.global_step = max(member.global_step, hello.global_step)
         self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
@@ -284,8 +281,7 @@ class Rounds:
         if member.linked:
             member.absent_since = now
             member.absent_because = message.reason
-        member.linked = False
-        member.left = member.left or message.for_good
+        member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
         self.open_rounds.forget_asks(member.learner_id)
         if self._supplier == member.learner_id:
             self._supplier = None
@@ -306,7 +302,8 @@ class Rounds:
             member.steps = message.steps
             member.tokens = message.tokens
             member.progressed_at = now
-        member.finished = member.finished or message.finished
+        if message.finished:
+            member.transition(Event.FINISHES)
 
     def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
         held = member.fragments[update.fragment_index]
@@ -365,7 +362,7 @@ class Rounds:
 
     # Derived actions
 
-    def _settle(self, now: float) -> list[Action]:
+    def _next_actions(self, now: float) -> list[Action]:
         self._retire(now)
         self._request_values()
         self._open_start_gate(now)
@@ -430,10 +427,10 @@ class Rounds:
         if self.started and self.phase == "training":
             for member in healed:
                 if not member.training:
-                    member.training = True
                     self._start(member)
 
     def _start(self, member: Member) -> None:
+        member.transition(Event.START_SENT)
         self._actions.append(Send((member.learner_id,), ms.Start(outer_step=self.outer_step)))
 
     def waits_for(self, now: float) -> dict[str, float | None]:

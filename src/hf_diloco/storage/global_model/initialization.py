@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import save
 from torch import Tensor
 
+from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import decode
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.protocol import messages as ms
@@ -17,6 +18,7 @@ from hf_diloco.storage.global_model.state import GlobalState
 _NAMED = 3  # buffers listed in a warning
 
 
+@renamed(settle="average_buffers", settled="has_new_buffers")
 class InitialModel:
     """Collects the model's fragments, constants (frozen parameters and buffers) and files from a learner."""
 
@@ -24,7 +26,7 @@ class InitialModel:
         self.complete = False
         self.constants: dict[str, Tensor] = {}
         self.files: dict[str, bytes] = {}
-        self.settled = False  # the constants differ from those of earlier checkpoints
+        self.has_new_buffers = False  # the constants differ from those of earlier checkpoints
         self.running: set[str] = set()  # running statistics that still have their initial values
         self._statistics: dict[int, dict[str, Tensor]] = {}  # from learners that finished
         self._early_statistics: dict[int, dict[str, Tensor]] = {}  # from learners that left early
@@ -84,7 +86,7 @@ class InitialModel:
         if learner_id in self._statistics:
             self._early_statistics[learner_id] = self._statistics.pop(learner_id)
 
-    def settle(self, tokens: Mapping[int, int]) -> str | None:
+    def average_buffers(self, tokens: Mapping[int, int]) -> str | None:
         """Average the learners' floating-point buffers, weighted by token count.
 
         Integer buffers are copied from the learner with the lowest ID. Returns a warning message if training took
@@ -94,7 +96,7 @@ class InitialModel:
         for learners in (self._statistics, self._early_statistics):
             for name in {name for values in learners.values() for name in values} - sent:
                 held = {who: values[name] for who, values in sorted(learners.items()) if name in values}
-                self.constants[name], self.settled = _average(held, tokens), True
+                self.constants[name], self.has_new_buffers = _average(held, tokens), True
                 sent.add(name)
         if sent:
             content = save({name: self.constants[name] for name in sent})

@@ -9,7 +9,7 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed_arguments
+from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
 from hf_diloco.algorithm.merge import MergeAccumulator, token_weight, update_weight
@@ -43,6 +43,7 @@ def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> di
     return dict(PublishedTensors(layout, published.__getitem__))
 
 
+@renamed(settle="reset_to_published")
 class GlobalState:
     """Stores the global parameters and outer momentum of every fragment as flat fp32 CPU tensors.
 
@@ -238,7 +239,7 @@ class GlobalState:
         self._outer = []
         self._previous = [None] * len(self.published)
 
-    def settle(self) -> None:
+    def reset_to_published(self) -> None:
         """Reset the unquantized parameters to those sent to the learners, so that the final models match exactly."""
         for value, published in zip(self.values, self.published, strict=True):
             value.copy_(published)

@@ -222,7 +222,7 @@ class ShardService:
                 self._send(sm.Published(len(learner_ids) * payload.numel()))
             case sm.Save():
                 if command.final:
-                    state.settle()
+                    state.reset_to_published()
                 loaded.owner.journal.begin(command.outer_step)
                 loaded.saving = self._writer.submit(self._storage.save, command, state, loaded.config)
             case sm.FetchChunk():
