@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-import msgspec
 from torch import Tensor
 
 from hf_diloco._deprecated import moved_attributes, renamed
@@ -20,7 +19,6 @@ from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
-from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import SaveFinal
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
@@ -33,15 +31,15 @@ from hf_diloco.storage.journal import Journal
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.saved_run import Facts, History, SavedRun, read_history
+from hf_diloco.storage.saved_run import Facts, SavedRun, read_history
 from hf_diloco.storage.saver import Saver
-from hf_diloco.storage.status_file import Status
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
-from hf_diloco.syncer.history.recovery import Confirm, recover
+from hf_diloco.syncer.history.recovery import recover
+from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
@@ -60,7 +58,7 @@ logger = logging.getLogger(__name__)
 class RunCoordinator:
     """Drives the merge protocol of one training run. Must only be used from the event loop thread.
 
-    ``incarnation`` increases with every syncer restart. To resume a run, pass its checkpoint and history as ``saved``.
+    To resume a run, pass the checkpoint that ``resumption.begin`` returns as ``saved``.
     """
 
     def __init__(
@@ -70,11 +68,11 @@ class RunCoordinator:
         tape: Tape,
         run_directory: RunDirectory,
         pump: EventPump,
-        incarnation: int,
-        saved: tuple[SavedRun, History] | None = None,
-        mirror: Mirror | None = None,
-        confirm: Confirm = lambda _: None,
+        mirror: Mirror,
+        resumption: Resumption,
+        saved: SavedRun | None = None,
     ) -> None:
+        incarnation = resumption.incarnation
         self.run_spec = run_spec
         self._pump = pump
         self._shards = pump.shards
@@ -88,13 +86,13 @@ class RunCoordinator:
         self.initial_model = InitialModel()
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
-        self.num_restarts = 0  # of the syncer, after it died
-        self.ancestry = Ancestry()
+        self.num_restarts = resumption.num_restarts  # of the syncer, after it died
+        self.ancestry = resumption.history.ancestry
         self.ledger = Ledger(run_spec.layout.num_fragments)
         self.data = Distribution(run_spec, links, tape, run_directory.path)
-        self._overlap = OverlapCheck(links, tape, self.data.coverage)
-        self._health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
-        self._evictions = Evictions(run_directory.path)
+        self.overlap = OverlapCheck(links, tape, self.data.coverage)
+        self.health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
+        self.evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
@@ -104,12 +102,12 @@ class RunCoordinator:
             self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command
         )
         self._actions: deque[Action] = deque()
-        earlier = saved[0].checkpoint.path if saved is not None else None
+        earlier = saved.checkpoint.path if saved is not None else None
         saver = Saver(run_directory, run_spec, self.state, self.initial_model, journal, earlier)
         self.checkpointer = Checkpointer(saver, self._shards, self.state, tape, self._facts, mirror)
         recovered = None
         if saved is not None:
-            recovered = self._resume(*saved, run_directory, incarnation, confirm)
+            recovered = self._resume(saved, resumption, run_directory)
             saver.due_at = time.monotonic()
         self.rounds = Rounds(
             run_spec.config,
@@ -118,15 +116,15 @@ class RunCoordinator:
             now=time.monotonic(),
             remote_fragments=self.state.remote,
         )
-        if saved is not None and saved[1].final:
-            self.rounds.outer_step = max(self.rounds.outer_step, saved[0].facts.global_step)
-        self._evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
-        self._hangs = Hangs(self.rounds.members, tape)
+        if saved is not None and resumption.history.final:
+            self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
+        self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
+        self.hangs = Hangs(self.rounds.members, tape)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
-    def _resume(
-        self, saved: SavedRun, history: History, directory: RunDirectory, incarnation: int, confirm: Confirm
-    ) -> Recovered:
+    def _resume(self, saved: SavedRun, resumption: Resumption, directory: RunDirectory) -> Recovered:
+        history, incarnation = resumption.history, resumption.incarnation
+        confirm = partial(resumption.confirm, self._tape)
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation, confirm)
         self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
         self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
@@ -135,7 +133,7 @@ class RunCoordinator:
             merges = read_history(directory.tape).merges
             self.ledger.recount(merges)
             self.data.recount(read_events(directory.tape), merges)
-        self._overlap.restore(saved.facts.trained_sample)
+        self.overlap.restore(saved.facts.trained_sample)
         self._updates.detector.restore(saved.facts.norms, recovery.norms())
         self._lost_until = recovery.lost_until
         return recovery.protocol
@@ -178,8 +176,8 @@ class RunCoordinator:
 
     def join(self, learner_id: int, hello: ms.Hello) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
-        self._evictions.read()
-        if learner_id in self._evictions.reasons:
+        self.evictions.read()
+        if learner_id in self.evictions.reasons:
             self._refuse_evicted(learner_id)
             return
         tokens_lost = self.ledger.account(learner_id).begin(hello)
@@ -199,8 +197,8 @@ class RunCoordinator:
         plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
         to_welcome = [learner_id]
         self._preemptions.pop(learner_id, None)
-        self._evaluations.forget(learner_id)
-        self._hangs.forget(learner_id)
+        self.evaluations.forget(learner_id)
+        self.hangs.forget(learner_id)
         if self.rounds.phase == "training" and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
@@ -232,8 +230,8 @@ class RunCoordinator:
                 learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good, preempted=goodbye.preempted
             )
         )
-        self._evaluations.forget(learner_id)
-        self._hangs.forget(learner_id)
+        self.evaluations.forget(learner_id)
+        self.hangs.forget(learner_id)
         self._constants.forget(learner_id)
         self._shards.close_session(learner_id)
         self._handle(learner_id, goodbye)
@@ -247,13 +245,13 @@ class RunCoordinator:
             )
 
     def _evict(self, learner_id: int) -> None:
-        if goodbye := self.rounds.eviction(learner_id, self._evictions.reasons[learner_id]):
+        if goodbye := self.rounds.eviction(learner_id, self.evictions.reasons[learner_id]):
             self._refuse_evicted(learner_id)
             self.ledger.account(learner_id).has_ended = True
             self._remove(learner_id, goodbye)
 
     def _refuse_evicted(self, learner_id: int) -> None:
-        notice = eviction_notice(learner_id, self._evictions.reasons[learner_id])
+        notice = eviction_notice(learner_id, self.evictions.reasons[learner_id])
         self._tape.warn(notice, [learner_id])
         self._links.send([learner_id], ms.Refused(reason=notice, is_evicted=True))
 
@@ -263,21 +261,21 @@ class RunCoordinator:
             return  # it was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None else payload.numel()
         if isinstance(message, ms.Alive | ms.Progress | ms.DataReport):
-            self._hangs.record_progress(learner_id, time.monotonic())
+            self.hangs.record_progress(learner_id, time.monotonic())
         match message:
             case ms.Alive():
                 if message.begins_evaluation:
-                    self._evaluations.confirm(learner_id)
+                    self.evaluations.confirm(learner_id)
             case ms.Progress():
                 self.ledger.account(learner_id).report(message)
                 self._handle(learner_id, message)
-                self._evaluations.request_if_due(self.outer_step)
+                self.evaluations.request_if_due(self.outer_step)
             case ms.DataReport():
                 self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
             case ms.TrainedExamples():
-                self._overlap.take(learner_id, message)
+                self.overlap.take(learner_id, message)
             case ms.Evaluated():
-                self._evaluations.record(learner_id, message, self.outer_step)
+                self.evaluations.record(learner_id, message, self.outer_step)
             case ms.Update():
                 if message.fragment_index not in self.state.remote:  # else it was routed before the run was resharded
                     self._on_update(self._updates.owner.receive(learner_id, message, payload))
@@ -326,7 +324,7 @@ class RunCoordinator:
             self._updates.drop()
         if verdict is not None and verdict.action == "exclude":
             with contextlib.suppress(OSError):  # on a full disk, the eviction lasts until the syncer restarts
-                self._evictions.add(arrived.learner_id, verdict.reason)
+                self.evictions.add(arrived.learner_id, verdict.reason)
             self._evict(arrived.learner_id)
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
@@ -345,18 +343,18 @@ class RunCoordinator:
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""
         now = time.monotonic()
-        self._hangs.check(now)
-        for learner_id in self._hangs.hung:
+        self.hangs.check(now)
+        for learner_id in self.hangs.hung:
             self.data.revoke(learner_id)
-        self._evaluations.withdraw_if_stuck(self._hangs.hung, now)
+        self.evaluations.withdraw_if_stuck(self.hangs.hung, now)
         self._perform(self.rounds.tick(now))
 
     def poll(self) -> None:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
         arrivals = self._take_reports()
         self._perform(())
-        if self._evictions.poll(time.monotonic()):
-            for learner_id in self._evictions.reasons:
+        if self.evictions.poll(time.monotonic()):
+            for learner_id in self.evictions.reasons:
                 self._evict(learner_id)
         for arrived in arrivals:
             self.ledger.bytes_received += arrived.num_bytes
@@ -387,7 +385,7 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
-            self._health.record_merge(merge, self.rounds.members.values(), time.monotonic())
+            self.health.record_merge(merge, self.rounds.members.values(), time.monotonic())
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
     def _perform(self, actions: Iterable[Action]) -> None:
@@ -479,7 +477,7 @@ class RunCoordinator:
             gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left),
             ancestry=self.ancestry,
             workload=self.ledger.workload,
-            trained_sample=self._overlap.snapshot(),
+            trained_sample=self.overlap.snapshot(),
             global_step=self.outer_step,
             lost_until=self._lost_until,
         )
@@ -496,7 +494,7 @@ class RunCoordinator:
             self.ledger.end()
             self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
-        self._overlap.measure()
+        self.overlap.measure()
         tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}
         if warning := self.initial_model.average_buffers(tokens):
             self._tape.warn(warning)
@@ -516,55 +514,6 @@ class RunCoordinator:
         """Stop background work and free the merge buffers. Idempotent."""
         self._updates.owner.close()
         self._shards.close()
-
-    def status(self, now: float) -> Status:
-        """Return the current status of the run and its learners."""
-        is_over = self.rounds.phase == "finished"
-        members = {
-            who: (member.state(now), "" if is_over else member.note(now)) for who, member in self.rounds.members.items()
-        }
-        if self.ancestry.began_as_branch:  # it counts the original run's learners, but expects none of them
-            members = dict.fromkeys(self.ledger.accounts, ("left", "trained the original run")) | members
-        if (evaluator := self._evaluations.evaluator) is not None and not is_over:
-            state, note = members[evaluator]
-            if self._evaluations.has_begun or not note:
-                members[evaluator] = state, "evaluating the global model"
-        for learner_id, note in self._hangs.notes(now).items():
-            members[learner_id] = members[learner_id][0], note
-        assert self.run_spec.config.total_steps is not None
-        steps_per_second = self.ledger.rate("steps", self.outer_step, now)
-        steps_left = self.run_spec.config.total_steps - self.outer_step
-        status = self.ledger.status(members, now)
-        self._health.describe(status)
-        status.coverage = self.data.coverage()
-        status.overlap = self._overlap.latest
-        for learner in status.learners:
-            if (reason := self._evictions.reasons.get(learner.learner_id)) is not None:
-                learner.evicted, learner.note = True, f"evicted: {reason}"
-            if (member := self.rounds.members.get(learner.learner_id)) and member.incarnation:
-                learner.finished = member.finished  # unknown for a learner that left under an earlier syncer
-        return msgspec.structs.replace(
-            status,
-            state=self._state_name(),
-            syncer_restarts=self.num_restarts,
-            tokens_planned=self.ledger.tokens_planned(self.run_spec),
-            tokens_undone=self.ancestry.tokens_undone,
-            outer_step=self.outer_step,
-            total_steps=self.run_spec.config.total_steps,
-            ends_in_seconds=steps_left / steps_per_second if steps_per_second else None,
-            num_fragments=self.run_spec.config.num_fragments,
-            eval_every=self.run_spec.config.eval_every,
-            model_bytes=4 * self.run_spec.layout.num_parameters,
-            effective_sync_every=round(self.rounds.effective_sync_every, 1),
-            **self.rounds.waits_for(now),
-        )
-
-    def _state_name(self) -> str:
-        if not self.rounds.started:
-            return "waiting"
-        has_no_learners = not any(member.linked for member in self.rounds.members.values())
-        phases = {"draining": "finishing", "saving": "finishing", "finished": "finished"}
-        return phases.get(self.rounds.phase, "no learners" if has_no_learners else "training")
 
 
 if not TYPE_CHECKING:

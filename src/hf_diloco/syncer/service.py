@@ -7,14 +7,11 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
-import msgspec
 from torch import Tensor
 
-import hf_diloco
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_to_dict
+from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
@@ -24,22 +21,20 @@ from hf_diloco.storage import events
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of, num_fragments_error
-from hf_diloco.storage.saved_run import (
-    History,
-    SavedRun,
-)
-from hf_diloco.storage.status_file import Status, write_status
+from hf_diloco.storage.saved_run import SavedRun
+from hf_diloco.storage.status_file import write_status
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_directory import export_model, run_facts
 from hf_diloco.syncer.history.extension import longer_spec
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.hangs import only_stalled_remain
+from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
-from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.bottleneck import ProcessLoad
+from hf_diloco.syncer.status.builder import SyncerProcess, build_status
 
 logger = logging.getLogger(__name__)
 
@@ -91,15 +86,18 @@ class Syncer:
         self.mirror = Mirror(config, run_directory)
         # A syncer that was stopped after its final checkpoint would otherwise only finish the old length again.
         is_longer = saved is not None and (config.total_steps or 0) > (saved.run_spec.config.total_steps or 0)
-        self._awaits_extension = may_extend and (self.has_ended or (history.final and is_longer))
-        self._final_status = run_directory.load_status() if self._awaits_extension else None
-        self._incarnation = self._resumption.incarnation
+        awaits_extension = may_extend and (self.has_ended or (history.final and is_longer))
+        if awaits_extension:
+            self.phase = Phase.AWAITING_EXTENSION
+        else:
+            self.phase = Phase.AWAITING_FIRST_LEARNER if saved is None else Phase.RESTORING
+        self._final_status = run_directory.load_status() if awaits_extension else None
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
         self._status_at = 0.0
         self._load = ProcessLoad()
-        self._run: RunCoordinator | None = None  # set when the first learner connects
+        self._run: RunCoordinator  # exists in the phase RUNNING
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
         """Serve learners until the run finishes or :meth:`stop` is called, then export the model.
@@ -124,7 +122,7 @@ class Syncer:
             self._tape.record(
                 events.Start(
                     time=time.time(),
-                    incarnation=self._incarnation,
+                    incarnation=self._resumption.incarnation,
                     address=self._links.address,
                     config=config_to_dict(self.config),
                 ),
@@ -135,13 +133,13 @@ class Syncer:
             for warning in self._resumption.warnings:
                 self._tape.warn(warning)
             self.mirror.announce()
-            if saved is not None and not self._awaits_extension:
-                self._run = self._resume()
+            if self.phase is Phase.RESTORING:
+                self._resume()
             self._serve(self._may_export)
             if self._stopping.is_set():
                 self._handle_backlog()
-            has_ended = self._may_export() or self._awaits_extension
-            if self._run is not None:
+            has_ended = self._may_export() or self.phase is Phase.AWAITING_EXTENSION
+            if self.phase is Phase.RUNNING:
                 self._run.save()
             self._write_status()
             if self.has_model:
@@ -154,20 +152,26 @@ class Syncer:
                 until = time.monotonic() + self.config.linger_seconds
                 self._serve(lambda: self._is_over() and time.monotonic() >= until)
                 self._write_status()
-            num_merges = self._run.ledger.num_merges if self._run is not None else 0
-            coverage = self._run.data.coverage() if self._run is not None else ()
-            if self._awaits_extension and saved is not None:
-                num_merges, coverage = saved.facts.num_merges, saved.facts.coverage
-            self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
+            self._record_finish(has_ended=has_ended)
             if has_ended:
                 self._shards.dismiss()
             # A stop after the final checkpoint also exits with 0, so no later syncer would upload the model.
-            self._finish_mirror(has_ended=has_ended or (self._run is not None and self._run.rounds.phase == "finished"))
+            self._finish_mirror(has_ended=has_ended or self._has_final_model())
         finally:
-            if self._run is not None:
+            if self.phase is Phase.RUNNING:
                 self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
+
+    def _record_finish(self, *, has_ended: bool) -> None:
+        saved = self._resumption.saved
+        if self.phase is Phase.RUNNING:
+            num_merges, coverage = self._run.ledger.num_merges, self._run.data.coverage()
+        elif saved is not None:
+            num_merges, coverage = saved.facts.num_merges, saved.facts.coverage
+        else:
+            num_merges, coverage = 0, ()
+        self._tape.record(events.Finish(merges=num_merges, stopped=not has_ended, coverage=coverage), durable=True)
 
     def _finish_mirror(self, *, has_ended: bool) -> None:
         was_stopping = has_noticed_stop = self._stopping.is_set()
@@ -193,16 +197,16 @@ class Syncer:
     @property
     def has_model(self) -> bool:
         """Whether the shutdown checkpoint was saved. If so, the model is exported before :meth:`run` returns."""
-        return self._run is not None and self._run.saved
+        return self.phase is Phase.RUNNING and self._run.saved
 
     @property
     def counts_epochs(self) -> bool:
         """Whether the length of the run is set in epochs of distributed data."""
-        return self._run is not None and self._run.run_spec.num_epochs is not None
+        return self.phase is Phase.RUNNING and self._run.run_spec.num_epochs is not None
 
     def model(self) -> tuple[dict[str, Tensor], dict[str, Tensor], dict[str, bytes]]:
         """Return the trained parameters, frozen parameters and buffers, and configuration files of the model."""
-        assert self._run is not None, "there is no model before the first learner has joined"
+        assert self.phase is Phase.RUNNING, "there is no model before the first learner has joined"
         return (
             dict(self._run.checkpointer.published()),
             self._run.initial_model.constants,
@@ -210,7 +214,6 @@ class Syncer:
         )
 
     def _export(self) -> None:
-        assert self._run is not None
         ledger = self._run.ledger
         facts = run_facts(
             self._run.run_spec.config,
@@ -233,10 +236,13 @@ class Syncer:
             self._tape.warn(notice)
 
     def _is_over(self) -> bool:
-        return self._run is not None and self._run.rounds.done(time.monotonic())
+        return self.phase is Phase.RUNNING and self._run.rounds.done(time.monotonic())
+
+    def _has_final_model(self) -> bool:
+        return self.phase is Phase.RUNNING and self._run.rounds.phase == "finished"
 
     def _may_export(self) -> bool:
-        if self._run is None or self._run.rounds.phase != "finished":
+        if not self._has_final_model():
             return False
         return self._is_over() or only_stalled_remain(self._run.rounds.members, time.monotonic())
 
@@ -250,36 +256,41 @@ class Syncer:
             self._refresh_status()
             self.mirror.poll(self._tape)
             now = time.monotonic()
-            wake_at = self._run.wake_at(now) if self._run is not None else math.inf
+            wake_at = self._run.wake_at(now) if self.phase is Phase.RUNNING else math.inf
             event = self._pump.receive(max(min(self._status_at, wake_at, now + _STOP_POLL_SECONDS) - now, 0.0))
             self._advance(event)
-            if self._run is not None:
+            if self.phase is Phase.RUNNING:
                 self._run.poll_checkpoints(time.monotonic())
 
     def _handle_backlog(self) -> None:
         """Handle the events that are already queued, such as the last reports of learners that have just exited."""
         deadline = time.monotonic() + _STOP_BACKLOG_SECONDS
-        while self._run is not None and time.monotonic() < deadline and (event := self._pump.receive(0.0)) is not None:
+        while self.phase is Phase.RUNNING and time.monotonic() < deadline:
+            event = self._pump.receive(0.0)
+            if event is None:
+                return
             self._advance(event)
 
     def _advance(self, event: LinkEvent | None) -> None:
         """Handle an event, or the timeouts if there is none, and then the reports of the shards."""
         if event is not None:
             self._on_link_event(event)
-        elif self._run is not None and not self._pump.shards.reports:
+        if self.phase is not Phase.RUNNING:
+            return
+        if event is None and not self._pump.shards.reports:
             self._run.tick()
-        if self._run is not None:
-            self._run.poll()
-            if self._run.has_lost_first_learner:
-                self._run.abandon()
-                self._run = None  # the next learner to connect defines the run
+        self._run.poll()
+        if self._run.has_lost_first_learner:
+            self._run.abandon()
+            self.phase = Phase.AWAITING_FIRST_LEARNER
+            del self._run
 
     def _on_link_event(self, event: LinkEvent) -> None:
         if isinstance(event, Received):
             try:
                 if isinstance(event.message, ms.Hello):
                     self._on_hello(event.learner_id, event.message)
-                elif self._run is not None:
+                elif self.phase is Phase.RUNNING:
                     self._run.take(event.learner_id, event.message, event.payload)
             except MessageError as error:
                 self._reject(event.learner_id, str(error))
@@ -291,31 +302,20 @@ class Syncer:
                 self._links.drop(event.learner_id, f"the syncer could not handle a message: {error!r}")
             finally:
                 event.release()
-        elif isinstance(event, LinkDown) and self._run is not None:
+        elif isinstance(event, LinkDown) and self.phase is Phase.RUNNING:
             self._run.disconnect(event.learner_id, event.reason)
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
-        if self._awaits_extension:
-            self._run = self._reopen(hello)
-        if self._run is None:
-            if any(version.incarnation for version in hello.held):
-                self._reject_other_run(
-                    learner_id,
-                    hello,
-                    f"This learner has trained to step {hello.global_step}, but the syncer has no checkpoint to resume "
-                    "from. Start the syncer with that run's --run-dir or --mirror, or begin a new run with a command "
-                    "that resumes from the learner's checkpoint.",
-                )
-                return
-            if problem := num_fragments_error(self.config, hello):
-                self._reject(learner_id, str(problem))
-                raise problem  # only the syncer's settings can fix this
-            self._check_capacity(learner_id, hello)
-            try:
-                self._run = self._begin(RunSpec.from_first(self.config, learner_id, hello))
-            except ConfigError as error:
-                self._reject(learner_id, str(error))
-                return
+        if self.phase is Phase.AWAITING_EXTENSION:
+            self._reopen(hello)
+        if self.phase is Phase.RESTORING:
+            self._resume()
+        if self.phase is Phase.AWAITING_FIRST_LEARNER:
+            self._begin(learner_id, hello)
+        if self.phase is Phase.RUNNING:
+            self._admit(learner_id, hello)
+
+    def _admit(self, learner_id: int, hello: ms.Hello) -> None:
         if refusal := self._run.refusal_by_history(hello):
             if refusal.is_run_lost:
                 self._reject_other_run(learner_id, hello, refusal.reason)
@@ -339,28 +339,38 @@ class Syncer:
             self._reject(learner_id, str(error))
             raise
 
-    def _begin(self, run_spec: RunSpec) -> RunCoordinator:
-        self._tape.record(run_spec.layout_event())
-        return self._new_run(run_spec)
+    def _begin(self, learner_id: int, hello: ms.Hello) -> None:
+        """Begin the run that its first learner describes, or reject that learner."""
+        if any(version.incarnation for version in hello.held):
+            self._reject_other_run(
+                learner_id,
+                hello,
+                f"This learner has trained to step {hello.global_step}, but the syncer has no checkpoint to resume "
+                "from. Start the syncer with that run's --run-dir or --mirror, or begin a new run with a command "
+                "that resumes from the learner's checkpoint.",
+            )
+            return
+        if problem := num_fragments_error(self.config, hello):
+            self._reject(learner_id, str(problem))
+            raise problem  # only the syncer's settings can fix this
+        self._check_capacity(learner_id, hello)
+        try:
+            run_spec = RunSpec.from_first(self.config, learner_id, hello)
+            self._tape.record(run_spec.layout_event())
+            self._coordinate(run_spec)
+        except ConfigError as error:
+            self._reject(learner_id, str(error))
 
-    def _new_run(self, run_spec: RunSpec, saved: tuple[SavedRun, History] | None = None) -> RunCoordinator:
-        confirm = partial(self._resumption.confirm, self._tape)
+    def _coordinate(self, run_spec: RunSpec, saved: SavedRun | None = None) -> None:
         run = RunCoordinator(
-            run_spec,
-            self._links,
-            self._tape,
-            self._directory,
-            self._pump,
-            self._incarnation,
-            saved,
-            self.mirror,
-            confirm,
+            run_spec, self._links, self._tape, self._directory, self._pump, self.mirror, self._resumption, saved
         )
-        run.num_restarts = self._resumption.num_restarts
-        run.ancestry = self._resumption.history.ancestry
-        return run
+        if saved is not None:
+            run.tick()
+        self._run = run
+        self.phase = Phase.RUNNING
 
-    def _reopen(self, hello: ms.Hello) -> RunCoordinator:
+    def _reopen(self, hello: ms.Hello) -> None:
         """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
         saved = self._resumption.saved
         assert saved is not None
@@ -372,14 +382,12 @@ class Syncer:
                 f"The run in {self._directory.path} has ended; its global model is in {self._directory.model}. To "
                 f"train more than its {_length(saved.run_spec)}, raise the script's length, --epochs or --total-steps."
             )
-        self._awaits_extension = False
-        return self._resume()
+        self._final_status = None
+        self.phase = Phase.RESTORING
 
-    def _resume(self) -> RunCoordinator:
-        stored = self._resumption.begin(self._tape), self._resumption.history
-        run = self._new_run(stored[0].run_spec, stored)
-        run.tick()
-        return run
+    def _resume(self) -> None:
+        saved = self._resumption.begin(self._tape)
+        self._coordinate(saved.run_spec, saved)
 
     def _reject_other_run(self, learner_id: int, hello: ms.Hello, reason: str) -> None:
         if self.config.mirror and any(version.incarnation for version in hello.held):
@@ -396,42 +404,19 @@ class Syncer:
     def status(self) -> dict[str, Any]:
         """Return the run's status, as written to ``status.json`` every second."""
         now = time.monotonic()
-        if self._awaits_extension and self._stopping.is_set() and self._final_status:
-            return msgspec.structs.replace(self._final_status, state="finished").to_dict()
-        if self._run is None:
-            config = self.config
-            status = Status(total_steps=config.total_steps)
-            if not isinstance(config.num_fragments, DefaultNumber):  # the default depends on the model
-                status.num_fragments = config.num_fragments
-            if self._resumption.saved is not None:
-                status = _stored_status(self._resumption.saved, self._resumption.history, now)
-                status.syncer_restarts = self._resumption.num_restarts
-            status.state = "waiting"
-            status.learners_needed = config.expected_learners
-            status.learners_here = 0
-        else:
-            config = self._run.run_spec.config  # completed by the first learner
-            status = self._run.status(now)
-        if self._stopping.is_set() and status.state != "finished":
-            status.state = "stopped"
-        status.version = hf_diloco.__version__
-        status.address = self._links.address
-        status.seconds = round(now - self._start, 1)
-        status.sync_every = config.sync_every
-        status.num_shards = config.num_shards or config.expected_learners
-        status.syncer_shards = config.syncer_shards
-        status.wire_format = config.wire_format
-        status.offers_rpc = getattr(self._links, "offers_rpc", None)
-        if self._shards is not None and status.state != "finished":
-            status.unavailable_shards = self._shards.unavailable
-        self.mirror.describe(status)
-        load = self._load.measure(now)
-        if self._run is not None and (utilization := self._run.ledger.recent.utilization(config.syncer_shards, load)):
-            status.syncer_cpu_busy, status.syncer_disk_busy = utilization
-            is_stalled = status.learners_needed is not None or status.unavailable_shards
-            if status.state == "training" and status.is_behind and not is_stalled:
-                status.bottleneck = utilization.bottleneck
-        return status.to_dict()
+        process = SyncerProcess(
+            config=self.config,
+            links=self._links,
+            mirror=self.mirror,
+            resumption=self._resumption,
+            uptime_seconds=now - self._start,
+            cpu_load=self._load.measure(now),
+            unavailable_shards=[] if self._shards is None else self._shards.unavailable,
+            is_stopping=self._stopping.is_set(),
+            final_status=self._final_status,
+        )
+        run = self._run if self.phase is Phase.RUNNING else None
+        return build_status(process, run, now).to_dict()
 
     def _write_status(self) -> None:
         try:
@@ -444,19 +429,3 @@ def _length(run_spec: RunSpec) -> str:
     if run_spec.num_epochs is None:
         return f"{run_spec.config.total_steps:,} steps"
     return f"{run_spec.num_epochs:g} epoch{'s' * (run_spec.num_epochs != 1)}"
-
-
-def _stored_status(saved: SavedRun, history: History, now: float) -> Status:
-    """Build a status from the checkpoint and event tape, for use until the run is restored."""
-    ledger = Ledger(saved.run_spec.layout.num_fragments)
-    ledger.restore(saved.facts, history, history.merges)
-    status = ledger.status({}, now)
-    status.tokens_planned = ledger.tokens_planned(saved.run_spec)
-    status.tokens_undone = history.ancestry.tokens_undone
-    status.total_steps = saved.run_spec.config.total_steps
-    step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
-    if history.final:
-        step = max(step, saved.facts.global_step)
-        status.coverage = saved.facts.coverage
-    status.outer_step = min(step, status.total_steps or step)
-    return status

@@ -1,0 +1,155 @@
+"""Builds the status that the syncer publishes.
+
+To add a field, declare it in ``storage/status_file.py`` and set it here. It then appears in ``status.json`` and, if it
+is a number, in the metrics. ``monitoring/formatting.py`` decides what the terminal shows.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import msgspec
+
+import hf_diloco
+from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.saved_run import History, SavedRun
+from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.history.resumption import Resumption
+from hf_diloco.syncer.run import RunCoordinator
+from hf_diloco.syncer.status.accounting import Ledger
+
+
+@dataclass(frozen=True, kw_only=True)
+class SyncerProcess:
+    """What the status needs to know about the syncer, whether or not it has a run."""
+
+    config: SyncerConfig
+    links: SyncerLinks
+    mirror: Mirror
+    resumption: Resumption
+    uptime_seconds: float
+    cpu_load: float
+    unavailable_shards: list[int]
+    is_stopping: bool
+    final_status: Status | None  # of a finished run that no learner has reopened
+
+
+def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float) -> Status:
+    """Return the status of the syncer, its run and its learners. ``run`` is ``None`` until it begins or is restored."""
+    if process.is_stopping and process.final_status:
+        return msgspec.structs.replace(process.final_status, state="finished")
+    config = process.config if run is None else run.run_spec.config  # the first learner completes the settings
+    status = _while_waiting(process, now) if run is None else _while_running(run, now)
+    if process.is_stopping and status.state != "finished":
+        status.state = "stopped"
+    status.version = hf_diloco.__version__
+    status.address = process.links.address
+    status.seconds = round(process.uptime_seconds, 1)
+    status.syncer_restarts = process.resumption.num_restarts
+    status.sync_every = config.sync_every
+    status.num_shards = config.num_shards or config.expected_learners
+    status.syncer_shards = config.syncer_shards
+    status.wire_format = config.wire_format
+    status.offers_rpc = getattr(process.links, "offers_rpc", None)
+    if status.state != "finished":
+        status.unavailable_shards = process.unavailable_shards
+    process.mirror.describe(status)
+    if run is not None:
+        _describe_bottleneck(status, run.ledger, process.cpu_load)
+    return status
+
+
+def _while_waiting(process: SyncerProcess, now: float) -> Status:
+    config = process.config
+    if process.resumption.saved is not None:
+        status = _from_checkpoint(process.resumption.saved, process.resumption.history, now)
+    else:
+        status = Status(total_steps=config.total_steps)
+        if not isinstance(config.num_fragments, DefaultNumber):  # the default depends on the model
+            status.num_fragments = config.num_fragments
+    status.state = "waiting"
+    status.learners_needed = config.expected_learners
+    status.learners_here = 0
+    return status
+
+
+def _from_checkpoint(saved: SavedRun, history: History, now: float) -> Status:
+    ledger = Ledger(saved.run_spec.layout.num_fragments)
+    ledger.restore(saved.facts, history, history.merges)
+    status = ledger.status({}, now)
+    status.tokens_planned = ledger.tokens_planned(saved.run_spec)
+    status.tokens_undone = history.ancestry.tokens_undone
+    status.total_steps = saved.run_spec.config.total_steps
+    step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
+    if history.final:
+        step = max(step, saved.facts.global_step)
+        status.coverage = saved.facts.coverage
+    status.outer_step = min(step, status.total_steps or step)
+    return status
+
+
+def _while_running(run: RunCoordinator, now: float) -> Status:
+    config = run.run_spec.config
+    assert config.total_steps is not None
+    status = run.ledger.status(_states_and_notes(run, now), now)
+    status.state = _state_name(run)
+    status.outer_step = run.outer_step
+    status.total_steps = config.total_steps
+    if steps_per_second := run.ledger.rate("steps", run.outer_step, now):
+        status.ends_in_seconds = (config.total_steps - run.outer_step) / steps_per_second
+    status.tokens_planned = run.ledger.tokens_planned(run.run_spec)
+    status.tokens_undone = run.ancestry.tokens_undone
+    status.num_fragments = config.num_fragments
+    status.eval_every = config.eval_every
+    status.model_bytes = 4 * run.run_spec.layout.num_parameters
+    status.effective_sync_every = round(run.rounds.effective_sync_every, 1)
+    status.coverage = run.data.coverage()
+    status.overlap = run.overlap.latest
+    run.health.describe(status)
+    for learner in status.learners:
+        if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:
+            learner.evicted = True
+            learner.note = f"evicted: {reason}"
+        member = run.rounds.members.get(learner.learner_id)
+        if member is not None and member.incarnation:  # else it left under an earlier syncer
+            learner.finished = member.finished
+    return msgspec.structs.replace(status, **run.rounds.waits_for(now))
+
+
+def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, str]]:
+    is_over = run.rounds.phase == "finished"
+    learners = {}
+    if run.ancestry.began_as_branch:  # it counts the original run's learners, but expects none of them
+        learners = dict.fromkeys(run.ledger.accounts, ("left", "trained the original run"))
+    for learner_id, member in run.rounds.members.items():
+        learners[learner_id] = member.state(now), "" if is_over else member.note(now)
+    evaluator = run.evaluations.evaluator
+    if evaluator is not None and not is_over:
+        state, note = learners[evaluator]
+        if run.evaluations.has_begun or not note:
+            learners[evaluator] = state, "evaluating the global model"
+    for learner_id, note in run.hangs.notes(now).items():
+        learners[learner_id] = learners[learner_id][0], note
+    return learners
+
+
+def _state_name(run: RunCoordinator) -> str:
+    if not run.rounds.started:
+        return "waiting"
+    if run.rounds.phase == "finished":
+        return "finished"
+    if run.rounds.phase in ("draining", "saving"):
+        return "finishing"
+    return "training" if any(member.linked for member in run.rounds.members.values()) else "no learners"
+
+
+def _describe_bottleneck(status: Status, ledger: Ledger, cpu_load: float) -> None:
+    utilization = ledger.recent.utilization(status.syncer_shards, cpu_load)
+    if utilization is None:
+        return
+    status.syncer_cpu_busy, status.syncer_disk_busy = utilization
+    is_waiting = status.learners_needed is not None or status.unavailable_shards
+    if status.state == "training" and status.is_behind and not is_waiting:
+        status.bottleneck = utilization.bottleneck
