@@ -3,6 +3,7 @@
 import errno
 import gzip
 import json
+import os
 import random
 from collections import Counter
 from itertools import count, islice
@@ -358,3 +359,34 @@ def test_checks_differ_if_streams_diverge_after_their_first_examples():
     first, second = (dict(read_sequentially(one, DataPlan(one.spec), (70, 80))[0].checks) for one in sources)
     assert first.keys() == second.keys()
     assert first != second
+
+
+@pytest.mark.parametrize("value", ["true", None])
+def test_only_workers_may_start_the_threads_of_a_tokenizer(monkeypatch, value):
+    name, in_this_process = "TOKENIZERS_PARALLELISM", set()
+
+    def tokenize(row):
+        in_this_process.add(os.environ.get(name))
+        return {"setting": os.environ.get(name)}
+
+    def collate(examples):
+        in_this_process.add(os.environ.get(name))
+        return [example["setting"] for example in examples]
+
+    monkeypatch.delenv(name, raising=False)
+    if value:
+        monkeypatch.setenv(name, value)
+    source = describe(generated(files=[0]).map(tokenize), collate=collate, num_workers=1)
+    reader, in_worker = read_sequentially(source, DataPlan(source.spec), (0, 10))
+    reader.close()
+    assert (in_this_process, set(in_worker), os.environ.get(name)) == ({"false"}, {value}, value)
+
+
+def test_inspection_leaves_a_parquet_stream_unchanged(tmp_path):
+    for file in range(2):
+        datasets.Dataset.from_list(list(rows([file]))).to_parquet(tmp_path / f"{file}.parquet")
+    pattern = str(tmp_path / "*.parquet")
+    stream = datasets.load_dataset("parquet", data_files=pattern, split="train", streaming=True, cache_dir=tmp_path)
+    pipeline = stream._ex_iterable
+    assert describe(stream).split is not None
+    assert stream._ex_iterable is pipeline

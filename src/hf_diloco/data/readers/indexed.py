@@ -17,6 +17,7 @@ from hf_diloco.data.readers.orders import epoch_order
 from hf_diloco.data.sources.fingerprint import digest_of, seeded, table_fingerprint
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED
 from hf_diloco.data.sources.source import Source, with_batches
+from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
 
@@ -70,7 +71,8 @@ class TableReader:
     def _check(self, epoch: int) -> None:
         """Record the content and order of an epoch, which a script or callback may have changed since the start."""
         self._checked_epoch, source = epoch, self._source
-        with contextlib.suppress(Exception):  # a bad example is blamed on the batch that contains it
+        # A bad example is blamed on the batch that contains it.
+        with contextlib.suppress(Exception), without_tokenizer_threads():
             self.checks.append((digest_of("content", epoch), digest_of(table_fingerprint(source.dataset))))
         if source.order is not None:
             key = digest_of("order", epoch, source.batch_size, source.rank, source.num_ranks)

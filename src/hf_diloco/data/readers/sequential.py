@@ -77,7 +77,7 @@ class StreamReader:
                 return
             own, num_padded = source.own_part(examples, cycle(examples))
             self.loading = tuple(positions)
-            inputs, self.loading = source.loader.collate_fn(own), ()
+            inputs, self.loading = source.collate(own), ()
             yield Batch(inputs, epoch, tuple(positions), num_padded)
 
     def close(self) -> None:

@@ -39,6 +39,7 @@ from hf_diloco.data.sources.probe import UnorderedStreamError
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.data.sources.source import Source
 from hf_diloco.data.sources.streams import described, without_rank_split
+from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataSpec, Order
 
@@ -59,7 +60,8 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         ConfigError: The dataset is too small for a single batch.
     """
     try:
-        return _inspect(loader, accelerator, batches_per_step, stream)
+        with without_tokenizer_threads():
+            return _inspect(loader, accelerator, batches_per_step, stream)
     except UnorderedStreamError:
         use_content_by_default(getattr(loader, "dataset", loader))
         raise

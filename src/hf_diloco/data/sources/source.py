@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.sources.passes import Passes
 from hf_diloco.data.sources.sampler_order import SamplerOrder
+from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.protocol.data_records import DataSpec
 
 _T = TypeVar("_T")
@@ -57,6 +59,11 @@ class Source:
         block_size = math.lcm(self.spec.step_size, num_repeats * self.batch_size)
         block_size = 0 if block_size == self.spec.step_size else block_size
         return replace(self, spec=self.spec._replace(num_copies=num_copies, block_size=block_size))
+
+    def collate(self, examples: list[Any]) -> Any:
+        """Make a batch in the training process."""
+        with without_tokenizer_threads() if self.loader.num_workers else contextlib.nullcontext():
+            return self.loader.collate_fn(examples)
 
     def worker_options(self) -> dict[str, Any]:
         """Return the worker-related keyword arguments of the script's DataLoader."""

@@ -36,9 +36,9 @@ def read_on_demand(reader: Any) -> None:
 
 def with_reads_on_demand(dataset: Any) -> Any:
     """Return a copy of a whole ``datasets.IterableDataset`` that reads its Parquet files on demand."""
-    dataset = copy(dataset)
-    dataset._ex_iterable = _copy_stages(dataset._ex_iterable)
-    return dataset
+    copied = object.__new__(type(dataset))  # the result of copy() would share its attributes with the script's dataset
+    vars(copied).update(vars(dataset), _ex_iterable=_copy_stages(dataset._ex_iterable))
+    return copied
 
 
 def _copy_stages(stage: Any) -> Any:

@@ -66,7 +66,7 @@ class FileReader:
         self.checks: list[tuple[int, int]] = []
         self.loading: Spans = ()
         loader, num_components = source.loader, len(source.split.components)
-        self._collate = loader.collate_fn
+        self._collate = source.collate
         num_first = [1 if plan.has_windows else NUM_FIRST_LEASES] * num_components
         self._workers = [_Worker(list(num_first), num_first) for _ in range(loader.num_workers or 1)]
         # Ranks that hold parts of one model have the same data rank, and so read the same leases.
