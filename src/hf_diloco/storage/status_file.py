@@ -62,6 +62,10 @@ class LearnerStatus(Struct, kw_only=True):
     evicted: Annotated[bool, _help("Whether the learner is evicted, as faulty or by the user.")] = False
     tokens_per_second: Annotated[float | None, _help("Training throughput over the last two minutes.")] = None
     computing: Annotated[float | None, _help("Fraction of time not spent on synchronization.")] = None
+    learning_rate: Annotated[float | None, _help("Latest learning rate of the inner optimizer.")] = None
+    wire_format: str | None = None  # of its uploads
+    sync_every: Annotated[float | None, _help("Steps between two of the learner's updates of a fragment.")] = None
+    needed_bytes_per_second: Annotated[float | None, _help("Bandwidth needed, while its link limits merges.")] = None
 
     @property
     def is_connected(self) -> bool:
