@@ -147,7 +147,7 @@ MOVED_MODULES: dict[str, list[str]] = {
     "links.zygote": ["links.torch_rpc.fork_server"],
     "report.story": ["report.timeline"],
     "syncer.accounting": ["syncer.status.accounting"],
-    "syncer.admission": ["storage.run_spec"],
+    "syncer.admission": ["storage.run_spec", "syncer.learners.admission"],
     "syncer.bad_data": ["syncer.data.bad_data"],
     "syncer.bottleneck": ["syncer.status.bottleneck"],
     "syncer.branching": ["syncer.history.branching"],
@@ -197,14 +197,14 @@ MOVED_MODULES: dict[str, list[str]] = {
     "syncer.overlap": ["syncer.data.overlap"],
     "syncer.published": ["storage.global_model.published"],
     "syncer.recovery": ["syncer.history.recovery"],
-    "syncer.roster": ["storage.run_spec", "syncer.status.accounting"],
+    "syncer.roster": ["storage.run_spec", "syncer.learners.admission", "syncer.status.accounting"],
     "syncer.run_directory": ["storage.run_directory"],
     "syncer.saved_run": ["storage.saved_run"],
     "syncer.saver": ["storage.saver"],
     "syncer.state": ["storage.global_model.state"],
     "syncer.supply": ["storage.global_model.initialization"],
     "syncer.tape": ["storage.tape"],
-    "syncer.terms": ["storage.run_spec"],
+    "syncer.terms": ["storage.run_spec", "syncer.learners.admission"],
     "syncer.updates": ["syncer.merge.updates"],
     "syncer.weight_files": ["syncer.export.weight_files"],
 }
@@ -289,8 +289,8 @@ MOVED_NAMES = {
     "syncer.run.Run": "syncer.run.RunCoordinator",
     "syncer.supply.Supply": "storage.global_model.initialization.InitialModel",
     "syncer.terms.Terms": "storage.run_spec.RunSpec",
-    "syncer.terms.fragments_misfit": "storage.run_spec.num_fragments_error",
-    "syncer.terms.undivided_data": "storage.run_spec.unsharded_data_warning",
+    "syncer.terms.fragments_misfit": "syncer.learners.admission.num_fragments_error",
+    "syncer.terms.undivided_data": "syncer.learners.admission.unsharded_data_warning",
 }
 
 

@@ -29,6 +29,7 @@ from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Re
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.run_spec import RunSpec, layout_of
+from hf_diloco.syncer.learners.admission import rejection_reason
 from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.shards.transfer import IN_ORDER
 
@@ -174,8 +175,8 @@ class Replay:
             learner.incarnation = hello.incarnation
             learner.steps = 0
         run_spec = RunSpec.from_first(self._recording.config, learner_id, hello)
-        if rejection_reason := run_spec.rejection_reason(hello):
-            raise DiLoCoError(f"The script differs from the recorded run: {rejection_reason}")
+        if reason := rejection_reason(run_spec, hello):
+            raise DiLoCoError(f"The script differs from the recorded run: {reason}")
         plan = learner.recorded.scripted_plan()
         if plan is not None and (hello.data is None or plan.spec.dataset not in (hello.data.dataset, hello.data.alias)):
             raise DiLoCoError(

@@ -1,4 +1,4 @@
-"""The settings and model layout of a run, and the checks that a learner must pass to join it."""
+"""The settings and model layout of a run."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import hf_diloco
 from hf_diloco._deprecated import renamed
-from hf_diloco.core.fragments import FragmentLayout, first_difference, most_fragments
+from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dict, config_to_dict
-from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
@@ -22,7 +21,7 @@ from hf_diloco.storage import events
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 
 
-@renamed(objection="rejection_reason", lengthen="extend")
+@renamed(lengthen="extend")
 @dataclass
 class RunSpec:
     """Run settings and model layout, resolved from the first learner. All other learners must match them."""
@@ -71,7 +70,8 @@ class RunSpec:
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
 
     @property
-    def _legacy_digest(self) -> str:
+    def legacy_digest(self) -> str:
+        """The digest of the frozen parameters if an earlier release computed it, which learners check themselves."""
         return "" if self.hello.constants_digest.startswith(DIGEST_PREFIX) else self.hello.constants_digest
 
     def layout_event(self, *, is_simulated: bool = False) -> events.Layout:
@@ -104,7 +104,7 @@ class RunSpec:
             save_every=config.save_every,
             data=plan,
             syncer_shards=config.syncer_shards,
-            legacy_digest=self._legacy_digest,
+            legacy_digest=self.legacy_digest,
         )
 
     def extend(self, learner_id: int, hello: Hello) -> bool:
@@ -120,40 +120,6 @@ class RunSpec:
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
 
-    def rejection_reason(self, hello: Hello) -> str | None:
-        """Return the reason for rejecting a learner and a suggested fix, or ``None`` if it can join."""
-        first = self.hello
-        who = f"learner {self.learner_id} (first in this run)"
-        if hello.library_version != hf_diloco.__version__:
-            return (
-                f"this learner runs hf-diloco {hello.library_version}, the syncer {hf_diloco.__version__}. Install the "
-                "same version on both."
-            )
-        difference = first_difference(dict(first.shapes), dict(hello.shapes))
-        if difference:
-            return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
-        checks_itself = self._legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
-        if hello.constants_digest != first.constants_digest and not checks_itself:
-            return (
-                f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
-                f"{hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}). Load the same base model "
-                "and revision. If the script initializes some of them at random, call set_seed() with the same seed on "
-                "every learner before it creates the model."
-            )
-        is_by_steps = not hello.steps_from_epochs and self.num_epochs is None
-        if is_by_steps and hello.total_steps not in (None, self.config.total_steps):
-            return (
-                f"this learner is set to train {hello.total_steps} steps, but the run has {self.config.total_steps}. "
-                f"Set max_steps={self.config.total_steps} in its training arguments (--max_steps), or resume the run "
-                f"with --total-steps {hello.total_steps}."
-            )
-        if None not in (hello.num_shards, self.config.num_shards) and hello.num_shards != self.config.num_shards:
-            return (
-                f"this learner splits its training set into {hello.num_shards} shards, the run into "
-                f"{self.config.num_shards}. Set HF_DILOCO_NUM_SHARDS={self.config.num_shards} on its machine."
-            )
-        return None
-
 
 def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
     """Split a model into fragments. The default fragment count is adjusted for small and very large models.
@@ -168,24 +134,3 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
         num_needed = max(config.syncer_shards, min_num_fragments(shapes.values()))
         num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments)
-
-
-def num_fragments_error(config: SyncerConfig, hello: Hello) -> ConfigError | None:
-    """Return the error to report if an explicit ``num_fragments`` is too large for the learner's model."""
-    most = most_fragments(dict(hello.shapes))
-    if isinstance(config.num_fragments, DefaultNumber) or config.num_fragments <= most:
-        return None
-    return ConfigError(
-        Setting("num_fragments", config.num_fragments),
-        f", but this model can be split into {most} pieces at most. Start the syncer with --num-fragments {most} or "
-        "less.",
-    )
-
-
-def unsharded_data_warning(first: int, second: int) -> str:
-    """Build a warning about unpartitioned data. Kept for its released alias, as the syncer now measures overlap."""
-    return (
-        f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
-        "dataset, they repeat each other's work. Give each its own data with {learner_id} in the program's arguments, "
-        "or with shard_dataset in your own script. Ignore this if you split the data yourself."
-    )

@@ -20,13 +20,14 @@ from hf_diloco.protocol.shards import COORDINATOR
 from hf_diloco.storage import events
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_spec import RunSpec, layout_of, num_fragments_error
+from hf_diloco.storage.run_spec import RunSpec, layout_of
 from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.status_file import write_status
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_directory import export_model, run_facts
 from hf_diloco.syncer.history.extension import longer_spec
 from hf_diloco.syncer.history.resumption import Resumption
+from hf_diloco.syncer.learners.admission import num_fragments_error, rejection_reason
 from hf_diloco.syncer.learners.hangs import only_stalled_remain
 from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
@@ -321,10 +322,10 @@ class Syncer:
                 self._reject_other_run(learner_id, hello, refusal.reason)
             else:
                 self._reject(learner_id, refusal.reason)
-        elif rejection_reason := self._run.run_spec.rejection_reason(hello) or self._run.data.rejection_reason(
+        elif reason := rejection_reason(self._run.run_spec, hello) or self._run.data.rejection_reason(
             learner_id, hello
         ):
-            self._reject(learner_id, rejection_reason)
+            self._reject(learner_id, reason)
         else:
             self._run.join(learner_id, hello)
 

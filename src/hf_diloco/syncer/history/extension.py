@@ -8,6 +8,7 @@ from dataclasses import replace
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
+from hf_diloco.syncer.learners.admission import rejection_reason
 
 _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps on different shards
 
@@ -32,7 +33,7 @@ def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSp
         if steps == length:
             return None
         longer = with_steps(run_spec, steps)
-    return None if longer.rejection_reason(hello) else longer
+    return None if rejection_reason(longer, hello) else longer
 
 
 def with_steps(run_spec: RunSpec, total_steps: int, *, is_explicit: bool = False) -> RunSpec:
