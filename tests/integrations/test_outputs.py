@@ -14,9 +14,9 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback, last_checkpoint
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.results import RECORD, Result, adopt_weights, locked, priority, staged
 from hf_diloco.integrations.shared.saves import SaveGuard
+from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 from hf_diloco.processes import lifecycle
 
@@ -192,7 +192,7 @@ def test_weight_files_saved_one_by_one_are_all_kept(tmp_path):
 
 def test_global_model_is_not_restored_if_another_rank_loaded_best():
     ranks, learner = SimpleNamespace(any=lambda _: True), SimpleNamespace(put_back=pytest.fail)
-    Membership.keep_global(SimpleNamespace(holds_global=True, _ranks=ranks, learner=learner), None)
+    Shutdown.keep_global(SimpleNamespace(holds_global=True, _ranks=ranks, _learner=learner), None)
 
 
 def lora(seed=0):

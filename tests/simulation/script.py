@@ -128,11 +128,11 @@ class Script:
     def _train(self, member: membership.Membership, model: Marks, state: TrainerState) -> None:
         while not member.has_ended:
             if member.stop_requested:
-                member.drain()
+                member.shutdown.drain()
                 self._save(member, model, state)
-                member.depart()
+                member.shutdown.depart()
             elif self.leaves:
-                member.leave("its user has stopped it")
+                member.shutdown.leave("its user has stopped it")
             elif batch := member.next_batch() if member.feed else SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0):
                 self._step(model, batch.inputs, batch.epoch)
                 state.global_step += 1

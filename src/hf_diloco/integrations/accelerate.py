@@ -203,7 +203,7 @@ class DiLoCo:
             reason: Shown in the syncer's log.
         """
         if self._session is not None and not self._session.member.has_ended:
-            self._session.member.leave(reason)
+            self._session.member.shutdown.leave(reason)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         with self._cleanup:

@@ -137,7 +137,7 @@ class LoopSession:
         accelerator = self.setup.accelerator
         # A loop that loads and accumulates its batches by itself may have more of them on one rank than on another.
         is_in_lockstep = self.data is not None or not accelerator.sync_gradients
-        if is_in_lockstep and self.member.abandons_step():
+        if is_in_lockstep and self.member.shutdown.abandons_step():
             # `save_state` stores this counter, but not the gradients that it counts.
             accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
             self._exit()
@@ -148,7 +148,7 @@ class LoopSession:
             with saving_on_failure(self.member, self.setup.save_checkpoint):
                 self.member.end_loop()
         self.exit_if_preempted()
-        self.member.keep_global()
+        self.member.shutdown.keep_global()
 
     def exit_if_preempted(self) -> None:
         """If a stop was requested, send the unmerged steps, save a checkpoint and exit."""
@@ -174,10 +174,10 @@ class LoopSession:
             self.num_pending += 1
 
     def _exit(self) -> NoReturn:
-        self.member.drain()
+        self.member.shutdown.drain()
         save = self.setup.save_checkpoint
         path = save() if save is not None and self.member.has_state_to_save else None
-        self.member.depart()
+        self.member.shutdown.depart()
         self.close()
         what = "no checkpoint is saved" if path is None else f"its checkpoint is saved in {path}"
         logger.warning("%s %s; the process ends", self.member, what)

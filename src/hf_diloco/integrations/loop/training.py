@@ -232,7 +232,7 @@ class AttachedTraining:
         if not self.is_open:
             return
         try:
-            self.session.member.leave("the script stopped training", permanently=permanently)
+            self.session.member.shutdown.leave("the script stopped training", permanently=permanently)
         finally:
             self.session.close()
         self.outputs.guard.training_stopped()

@@ -2,56 +2,47 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
-from hf_diloco._deprecated import renamed, renamed_arguments
+from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.sources.source import Source
 from hf_diloco.data.tokens import Count, TokenCounter
-from hf_diloco.errors import ConfigError, DiLoCoError, DiLoCoWarning, UnsupportedError
+from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
-from hf_diloco.integrations.shared.distribution import TrainingData, agree_on_source
+from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.joined import mark_joined
-from hf_diloco.integrations.shared.model_files import changed_files, model_files
-from hf_diloco.integrations.shared.progress import RunProgress
+from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
+from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.learner.agreement import ranks_of_this_learner
-from hf_diloco.learner.data.feed import DataFeed, SpanFeed
-from hf_diloco.learner.data.file_feed import FileFeed
-from hf_diloco.learner.data.overlap import OverlapReporter
+from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.follower import Follower
-from hf_diloco.learner.groups import hang_timeout_of_rank, new_gloo_group
-from hf_diloco.learner.joining import has_ended
+from hf_diloco.learner.groups import hang_timeout_of_rank
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
-from hf_diloco.learner.randomness import LearnerRandomness, reseed_dataset
+from hf_diloco.learner.randomness import LearnerRandomness
 from hf_diloco.learner.stop_vote import StopVote
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
-
-logger = logging.getLogger(__name__)
 
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
@@ -70,6 +61,7 @@ class Membership:
 
     Every rank must call :meth:`join`, then :meth:`step` after each optimizer step, and finally :meth:`end`. Only rank 0
     connects to the syncer. If an exception prevents :meth:`end`, the connection is closed on garbage collection.
+    :attr:`data` reads the training data, and :attr:`shutdown` finishes, leaves and handles preemption.
 
     Args:
         model: The module whose ``forward`` receives the batches.
@@ -113,9 +105,6 @@ class Membership:
         self._thread = threading.get_ident()
         self.preemption = Preemption(is_training)
         self.heartbeat = Heartbeat()
-        self._interrupted = partial(_poll, self.preemption, self.heartbeat)  # the learner must not refer to `self`
-        self.has_ended = False  # the learner has finished or left
-        self.holds_global = False  # the model holds the final global parameters
         self._plugin = plugin
         self._schedule = ScheduleFollower(scheduler)
         self._resumed_at = resumed_at
@@ -126,21 +115,12 @@ class Membership:
         self._num_tokens, self._num_tokenless = 0, 0  # in total; consecutive updates without any
         self._ranks = ranks_of_this_learner()
         self._stop_vote = StopVote(self._ranks, self.preemption.requested, Notice.of(plugin).short_step_seconds)
-        self._departs_at: float | None = None  # between `drain` and `depart`
         parameters = ModelParameters(model, self._ranks.bulk, self._optimizer)
         self._parameters = parameters
         check_optimizer(self._optimizer, parameters.trainable)
         files = model_files(parameters, processing_class)
-        # Starts empty: the syncer's files may come from an earlier version of the script that never trained.
-        self._files: dict[str, bytes] = {}
-        self._has_stepped = False
-        self._is_resumed = resumed_at > 0
         self._randomness: LearnerRandomness  # after joining
-        self.feed: DataFeed | None = None  # after joining a run that distributes data
-        self.progress: RunProgress | None = None  # likewise
-        # Use a separate group, so that data positions never queue behind a fragment.
-        self._data_group = new_gloo_group() if self._ranks.size > 1 else None
-        self._source, self._generators = agree_on_source(source, plugin, self._data_group) if source else TrainingData()
+        self.data = DataSession(source, plugin, self._ranks.size)
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
             self.learner = Leader(
@@ -155,16 +135,26 @@ class Membership:
                 optimizer=self._optimizer,
                 link=link,
                 ranks=self._ranks,
-                data=self._source.spec if self._source else None,
-                bookmark=self._source.bookmark if self._source else "",
+                data=self.data.source.spec if self.data.source else None,
+                bookmark=self.data.source.bookmark if self.data.source else "",
             )
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
         self.learner.flush_count = self._counter.flush
-        send = self.learner.report_examples if isinstance(self.learner, Leader) else None
-        self._overlap = OverlapReporter(model, send, self._data_group, own_epoch)
+        self.data.attach(model, self.learner, own_epoch)
         if not parameters.repeats_batch:
-            self._counter.on_inputs = self._overlap.observe
+            self._counter.on_inputs = self.data.overlap.observe
+        self._files = ConfigFiles(parameters, self.learner.update_files if isinstance(self.learner, Leader) else None)
+        self.shutdown = Shutdown(
+            self.learner,
+            plugin,
+            self._ranks,
+            preemption=self.preemption,
+            heartbeat=self.heartbeat,
+            stop_vote=self._stop_vote,
+            files=self._files,
+            data=self.data,
+        )
         self._pruning = refuse_pruning(model)
         self._close = weakref.finalize(self, self.learner.close)
         self._stop_heartbeat = weakref.finalize(self, self.heartbeat.stop)
@@ -175,15 +165,15 @@ class Membership:
             _memberships[self._plugin.syncer, self._plugin.learner_id] = self
             self.preemption.watch()
             self.heartbeat.start(hang_timeout_of_rank(self._plugin.hang_timeout_seconds), self.learner.report_alive)
-            if not self.learner.join(interrupted=self._interrupted):
-                self.drain()
-                self.depart()
+            if not self.learner.join(interrupted=self.shutdown.interrupted):
+                self.shutdown.drain()
+                self.shutdown.depart()
                 self.preemption.exit()
-            first_step = 0 if self._is_resumed else self.learner.global_step
+            first_step = 0 if self._resumed_at else self.learner.global_step
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
             self._randomness.update()
-            reseed_dataset(self._generators, self.learner.learner_id, self.learner.global_step)
-            self._open_feed()
+            if not self.data.open(self.learner, self._parameters, self._resumed_at):
+                self.shutdown.finish()
         except BaseException:  # includes Ctrl-C while waiting for the start
             self.end()
             raise
@@ -191,45 +181,45 @@ class Membership:
         self._counter.attach()
         self._stop_vote.begin_step()
 
-    def _open_feed(self) -> None:
-        if self._source is None:
-            return
-        if self.learner.data_plan is None:
-            logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", self)
-            return
-        kind = SpanFeed if self.learner.data_plan.spec.shards is None else FileFeed
-        feed = self.feed = kind(self._source, self.learner, self._data_group, self._parameters.trainable.values())
-        self._overlap.is_verified = self._source.is_stable and feed.spec.order not in ("random", "by_length")
-        is_at_start = self.learner.global_step <= self._resumed_at
-        has_data = feed.refill()
-        self.progress = RunProgress(feed, is_at_start=is_at_start)
-        if not has_data:
-            self.finish()
-        elif self._ranks.rank == 0:
-            case = f"shared by {feed.num_readers} learners" if feed.num_readers > 1 else "read only by this learner"
-            logger.info("%s The training set (fingerprint %s) is %s.", self, feed.spec.dataset, case)
+    @property
+    def has_ended(self) -> bool:
+        """Whether the learner has finished or left."""
+        return self.shutdown.has_ended
+
+    @property
+    def holds_global(self) -> bool:
+        """Whether the model holds the final global parameters."""
+        return self.shutdown.holds_global
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether this learner is being preempted."""
+        return self.shutdown.stop_requested
+
+    @property
+    def feed(self) -> DataFeed | None:
+        """The source of this learner's batches, if the run distributes data."""
+        return self.data.feed
 
     @property
     def is_by_epochs(self) -> bool:
         """Whether the length of the run is set in epochs of distributed data, rather than in steps."""
-        return self.feed is not None and self.feed.spec.num_epochs is not None
+        return self.data.is_by_epochs
 
     def next_batch(self) -> Batch | None:
         """Return the next batch assigned to this learner, or None if training has ended."""
-        assert self.feed is not None
-        batch = None if self.has_ended else self.feed.next_batch()
-        if batch is not None:
-            self._overlap.leased_epoch = batch.epoch
-        elif not self.has_ended:
-            assert self.progress is not None
-            self.progress.update()
-            self.finish()
+        if self.has_ended:
+            return None
+        batch = self.data.next_batch()
+        if batch is None:
+            self.shutdown.finish()
         return batch
 
     @property
     def schedule_step(self) -> int:
         """The step of the learning-rate schedule, which never decreases."""
-        return self.progress.schedule_step if self.progress and self.is_by_epochs else self.learner.global_step
+        progress = self.data.progress
+        return progress.schedule_step if progress and self.is_by_epochs else self.learner.global_step
 
     def result(self) -> Result:
         """Return a ``Result`` for the current parameters, used to decide whether a save may overwrite other files."""
@@ -259,26 +249,17 @@ class Membership:
         Raises:
             UnsupportedError: The updates cannot be merged, because no tokens were counted or frozen parameters changed.
         """
-        feed = self.feed
         count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
         continues = True
         self._parameters.check_frozen()
         self._randomness.update()
         self._check_tokens(count, is_last)
         self._stop_vote.after_step()
-        if not self._has_stepped:
-            self._has_stepped = True
-            self._update_files()
-        if feed is not None:
-            feed.commit(is_step=not was_skipped)
-        self._overlap.step()
+        self._files.step()
+        self.data.commit(was_skipped=was_skipped)
         if not was_skipped:
             continues = self.learner.step(count.tokens, loss=loss, steps=count.steps)
-        # refill also fetches the final progress
-        if feed is not None and not is_last and (continues or self.is_by_epochs):
-            continues = feed.refill() and continues
-        if self.progress is not None:
-            self.progress.update(was_skipped=was_skipped)
+        continues = self.data.prepare_step(continues=continues, is_last=is_last, was_skipped=was_skipped)
         if not was_skipped and (continues or not self.is_by_epochs):
             self._schedule.follow(self.schedule_step)
         if self.learner.starts_over():
@@ -286,29 +267,14 @@ class Membership:
         if is_last and continues:
             self.end_loop()
         elif not continues:
-            self.finish()
+            self.shutdown.finish()
         self._stop_vote.begin_step()
         return continues
-
-    def abandons_step(self) -> bool:
-        """Return whether a preempted learner must stop in the middle of a step. Call this after each micro-batch.
-
-        The parameters and the optimizer state are still those of the last completed step. The batches of the abandoned
-        step are never reported as read, so the syncer assigns them again.
-        """
-        self.heartbeat.beat()
-        return not self.has_ended and self._stop_vote.after_micro_batch()
-
-    def abandons_evaluation(self) -> bool:
-        """Return whether a preempted learner must stop evaluating. Call this after each evaluation batch."""
-        self.heartbeat.beat()
-        self._stop_vote.after_prediction()
-        return self.stop_requested
 
     @property
     def has_state_to_save(self) -> bool:
         """Whether a checkpoint would add anything. If not, it could only damage the one that the script has loaded."""
-        return self._has_stepped or self.holds_global
+        return self._files.has_stepped or self.holds_global
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
         """Evaluate the global model if the syncer requests it. ``evaluate`` returns a loss and a score to minimize."""
@@ -321,14 +287,6 @@ class Membership:
         if not self.stop_requested:  # preemption may have aborted it
             self.learner.report_evaluation(*(found or (None, None)))
 
-    def _update_files(self) -> None:
-        """Send the model's configuration files to the syncer if they are new or have changed."""
-        if not self._has_stepped or not isinstance(self.learner, Leader):
-            return
-        if changed := changed_files(self._parameters, self._files):
-            self._files.update(changed)
-            self.learner.update_files(changed)
-
     def _check_tokens(self, count: Count, is_last: bool) -> None:
         """Raise an error if no tokens were counted for several steps, because such steps would never be merged."""
         self._num_tokens += count.tokens
@@ -339,13 +297,6 @@ class Membership:
                 "model itself (model(**batch)) with gradients enabled, not one of its submodules or methods. To "
                 "train several modules, wrap them in one whose forward method calls them."
             )
-
-    @property
-    def stop_requested(self) -> bool:
-        """Whether this learner is being preempted. With several ranks, it changes on all of them at the same batch."""
-        if self._ranks.size == 1:
-            return self.preemption.requested()
-        return self.learner.interrupted or self._stop_vote.has_passed
 
     def end_loop(self) -> None:
         """Wait for the final global parameters after the training loop exits, and warn if it exited too early."""
@@ -367,96 +318,16 @@ class Membership:
                 DiLoCoWarning,
                 stacklevel=4,
             )
-        self.finish()
-
-    def finish(self) -> None:
-        """Wait for the final global parameters, unless preempted."""
-        self._update_files()
-        self._overlap.finish()
-        self.holds_global = self.learner.finish(interrupted=self._interrupted)
-        self.has_ended = self.holds_global or not self.stop_requested
-        if self.holds_global:
-            has_ended(self._plugin.syncer)
-
-    def keep_global(self, best: str | None = None) -> None:
-        """Restore the final global parameters and warn if they were modified. Skipped if any rank sets ``best``."""
-        # With node-local output directories, only the ranks of the first node find the best checkpoint.
-        if self.holds_global and not self._ranks.any(bool(best)) and (changed := self.learner.put_back()):
-            warnings.warn(
-                f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), "
-                "possibly in a callback, and were reset to the global parameters. Modify the model after training "
-                "returns.",
-                DiLoCoWarning,
-                stacklevel=3,
-            )
-
-    @renamed_arguments(for_good="permanently")
-    def leave(self, reason: str, *, permanently: bool = True, preempted: bool = False) -> None:
-        """Send the unmerged steps to the syncer and disconnect. The model keeps its local parameters."""
-        self.has_ended = True
-        logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
-        self._update_files()
-        self.learner.leave(
-            reason, drain_seconds=self._plugin.drain_seconds, permanently=permanently, preempted=preempted
-        )
-
-    def drain(self) -> None:
-        """Begin to handle a preemption by sending the unmerged steps. Safe to call more than once.
-
-        The caller then saves a checkpoint and calls :meth:`depart`. On a slow link, uploads continue during the save.
-        """
-        if self.has_ended:
-            return
-        self.has_ended = True
-        notice = Notice.of(self._plugin).after(self.preemption.elapsed_seconds)
-        logger.warning(
-            "%s %s: merging its remaining steps for at most %.0f s, then saving and exiting",
-            self,
-            self._stop_reason,
-            notice.drain_seconds,
-        )
-        departs_at = time.monotonic() + notice.send_seconds
-        with self._logging_send_errors():
-            self._update_files()
-            is_complete = self.learner.drain(self._stop_reason, notice.drain_seconds)
-            self._departs_at = departs_at
-            if is_complete:
-                self.depart()
-
-    def depart(self) -> None:
-        """Use the rest of the notice to send what :meth:`drain` has left, and disconnect. Safe to call repeatedly."""
-        if self._departs_at is None:
-            return
-        seconds = max(self._departs_at - time.monotonic(), 0.0)
-        self._departs_at = None
-        with self._logging_send_errors():
-            self.learner.leave(self._stop_reason, drain_seconds=seconds, permanently=False, preempted=True)
-
-    @property
-    def _stop_reason(self) -> str:
-        return f"told to stop ({self.preemption.reason or 'by another rank of this learner'})"
-
-    @contextmanager
-    def _logging_send_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except DiLoCoError as error:  # the checkpoint must still be saved
-            logger.error("%s could not send its unmerged steps: %s", self, error)
+        self.shutdown.finish()
 
     def end(self) -> None:
         """Remove the hooks and close the connection to the syncer. Safe to call more than once."""
-        self.has_ended = True
+        self.shutdown.has_ended = True
         self._stop_heartbeat()
         self._counter.detach()
-        self._overlap.close()
         if self._pruning is not None:
             self._pruning.remove()
-        if self.feed is not None:
-            self.feed.close()
-        group = self._data_group
-        self._data_group = None
-        if group is not None and dist.is_initialized():
-            dist.destroy_process_group(group)
+        self.data.close()
         self._close()  # runs Leader.close once, now or earlier
         self.preemption.end()
 
@@ -466,12 +337,6 @@ class Membership:
 
 # The latest membership of each learner in this process.
 _memberships: weakref.WeakValueDictionary[tuple[str | None, int | None], Membership] = weakref.WeakValueDictionary()
-
-
-def _poll(preemption: Preemption, heartbeat: Heartbeat) -> bool:
-    """Return whether this rank must stop. The learner asks at each step and during its waits, which are no hangs."""
-    heartbeat.beat()
-    return preemption.requested()
 
 
 def _check_alone(plugin: DiLoCoPlugin) -> None:

@@ -6,7 +6,7 @@ import copy
 import logging
 import re
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +49,31 @@ def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> di
         logger.warning("The export keeps the model's earlier configuration. The current one cannot be saved: %s", error)
         return {}
     return {name: content for name, content in files.items() if name != NOTES_FILE and known.get(name) != content}
+
+
+class ConfigFiles:
+    """Keeps the syncer's copy of the model's configuration files current, once the learner has taken a step."""
+
+    def __init__(self, parameters: ModelParameters, send: Callable[[dict[str, bytes]], None] | None) -> None:
+        self.has_stepped = False
+        self._parameters = parameters
+        self._send = send  # only on rank 0
+        # Starts empty: the syncer's files may come from an earlier version of the script that never trained.
+        self._sent: dict[str, bytes] = {}
+
+    def step(self) -> None:
+        """Send the files after the first step, in which a model may complete its configuration."""
+        if not self.has_stepped:
+            self.has_stepped = True
+            self.send_changes()
+
+    def send_changes(self) -> None:
+        """Send the files that are new or have changed."""
+        if not self.has_stepped or self._send is None:
+            return
+        if changed := changed_files(self._parameters, self._sent):
+            self._sent.update(changed)
+            self._send(changed)
 
 
 def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[str, bytes]:

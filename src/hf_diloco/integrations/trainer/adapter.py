@@ -155,18 +155,18 @@ class TrainerAdapter:
         if member.learner.take_save_wanted():
             control.should_save = True
         if member.stop_requested:
-            member.drain()
+            member.shutdown.drain()
             control.should_training_stop = control.should_save = True
 
     def after_micro_batch(self) -> None:
         """Abandon a long step if the learner is being preempted."""
-        if self.member is not None and self.member.abandons_step():
+        if self.member is not None and self.member.shutdown.abandons_step():
             self.trainer.state.num_input_tokens_seen = self._num_tokens_seen
             self._exit_preempted(self.member, after=None)
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
-        if self.member is not None and self.member.abandons_evaluation():
+        if self.member is not None and self.member.shutdown.abandons_evaluation():
             if self._evaluations.is_swapped:
                 raise EvaluationAborted
             self._exit_preempted(self.member, after=None)
@@ -192,7 +192,7 @@ class TrainerAdapter:
         if member is None:
             return
         self._end_loop(member)
-        member.keep_global(self.trainer.state.best_model_checkpoint if self._has_loaded_best else None)
+        member.shutdown.keep_global(self.trainer.state.best_model_checkpoint if self._has_loaded_best else None)
         if member.stop_requested:
             self._exit_preempted(member, after=self._callback())
         assert self._outputs is not None
@@ -277,7 +277,7 @@ class TrainerAdapter:
         trainer = self.trainer
         is_training = not (member.stop_requested or member.has_ended)
         if is_training and trainer.control.should_training_stop:
-            member.leave("training ended early at this learner")
+            member.shutdown.leave("training ended early at this learner")
             best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
             keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
             warnings.warn(
@@ -291,7 +291,7 @@ class TrainerAdapter:
             with self._saving_on_failure():
                 member.end_loop()
         if member.stop_requested:
-            member.drain()
+            member.shutdown.drain()
 
     def _order_data(self, member: Membership, dataloader: Any) -> None:
         """Give this learner its own shuffling seed if the data is not distributed. The seed is preserved on resume."""
@@ -307,12 +307,12 @@ class TrainerAdapter:
     def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
         trainer = self.trainer
-        member.drain()
+        member.shutdown.drain()
         what = "it has completed no step, so no checkpoint is saved"
         if member.has_state_to_save:
             self._save()
             what = f"checkpoint {trainer.state.global_step} is saved"
-        member.depart()
+        member.shutdown.depart()
         self.close()
         end_training(trainer, after=after)
         logger.warning("%s %s; the process ends", member, what)

@@ -1,0 +1,115 @@
+"""The training data of a learner while it takes part in a run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+import torch.distributed as dist
+from torch import nn
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.sources.source import Source
+from hf_diloco.integrations.shared.distribution import TrainingData, agree_on_source
+from hf_diloco.integrations.shared.progress import RunProgress
+from hf_diloco.learner.data.feed import DataFeed, SpanFeed
+from hf_diloco.learner.data.file_feed import FileFeed
+from hf_diloco.learner.data.overlap import OverlapReporter
+from hf_diloco.learner.follower import Follower
+from hf_diloco.learner.groups import new_gloo_group
+from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.randomness import reseed_dataset
+from hf_diloco.model.parameters import ModelParameters
+
+logger = logging.getLogger(__name__)
+
+
+class DataSession:
+    """Inspects the training data, reads the batches that the syncer assigns, and reports what was trained on.
+
+    Every rank must call :meth:`attach` before the learner joins, and :meth:`open` afterwards.
+
+    Args:
+        describe: A function that returns the training data ``Source``, or None if the data is not distributed.
+        plugin: This learner's id.
+        num_ranks: The number of processes of this learner.
+    """
+
+    def __init__(self, describe: Callable[[], Source] | None, plugin: DiLoCoPlugin, num_ranks: int) -> None:
+        # Use a separate group, so that data positions never queue behind a fragment.
+        self._group = new_gloo_group() if num_ranks > 1 else None
+        self.source, self._generators = agree_on_source(describe, plugin, self._group) if describe else TrainingData()
+        self.overlap: OverlapReporter  # after attach
+        self.feed: DataFeed | None = None  # after joining a run that distributes data
+        self.progress: RunProgress | None = None  # likewise
+
+    def attach(self, model: nn.Module, learner: Leader | Follower, own_epoch: Callable[[], int]) -> None:
+        """Prepare to report a sample of the model's inputs, from which the syncer measures repeated data."""
+        send = learner.report_examples if isinstance(learner, Leader) else None
+        self.overlap = OverlapReporter(model, send, self._group, own_epoch)
+
+    def open(self, learner: Leader | Follower, parameters: ModelParameters, resumed_at: int) -> bool:
+        """Fetch the first assignment if the run distributes data. Return False if no data is left."""
+        reseed_dataset(self._generators, learner.learner_id, learner.global_step)
+        if self.source is None:
+            return True
+        who = f"[learner {learner.learner_id} · step {learner.global_step}]"
+        if learner.data_plan is None:
+            logger.info("%s This run was started without data distribution. Each learner reads its own dataset.", who)
+            return True
+        kind = SpanFeed if learner.data_plan.spec.shards is None else FileFeed
+        feed = self.feed = kind(self.source, learner, self._group, parameters.trainable.values())
+        self.overlap.is_verified = self.source.is_stable and feed.spec.order not in ("random", "by_length")
+        is_at_start = learner.global_step <= resumed_at
+        has_data = feed.refill()
+        self.progress = RunProgress(feed, is_at_start=is_at_start)
+        if has_data and not isinstance(learner, Follower):
+            case = f"shared by {feed.num_readers} learners" if feed.num_readers > 1 else "read only by this learner"
+            logger.info("%s The training set (fingerprint %s) is %s.", who, feed.spec.dataset, case)
+        return has_data
+
+    @property
+    def is_by_epochs(self) -> bool:
+        """Whether the length of the run is set in epochs of distributed data, rather than in steps."""
+        return self.feed is not None and self.feed.spec.num_epochs is not None
+
+    def next_batch(self) -> Batch | None:
+        """Return the next batch assigned to this learner, or None if there is no more data."""
+        assert self.feed is not None
+        assert self.progress is not None
+        batch = self.feed.next_batch()
+        if batch is None:
+            self.progress.update()
+        else:
+            self.overlap.leased_epoch = batch.epoch
+        return batch
+
+    def commit(self, *, was_skipped: bool) -> None:
+        """Record the batches of an optimizer step as read."""
+        if self.feed is not None:
+            self.feed.commit(is_step=not was_skipped)
+        self.overlap.step()
+
+    def prepare_step(self, *, continues: bool, is_last: bool, was_skipped: bool) -> bool:
+        """Fetch the assignment of the next step and update the progress. Return whether training continues."""
+        # refill also fetches the final progress
+        if self.feed is not None and not is_last and (continues or self.is_by_epochs):
+            continues = self.feed.refill() and continues
+        if self.progress is not None:
+            self.progress.update(was_skipped=was_skipped)
+        return continues
+
+    def finish(self) -> None:
+        """Report the last sample of trained examples."""
+        self.overlap.finish()
+
+    def close(self) -> None:
+        """Stop reading, and release the process group. Safe to call more than once."""
+        self.overlap.close()
+        if self.feed is not None:
+            self.feed.close()
+        group = self._group
+        self._group = None
+        if group is not None and dist.is_initialized():
+            dist.destroy_process_group(group)

@@ -1,0 +1,166 @@
+"""The ways in which a learner stops training: it finishes, leaves or is preempted."""
+
+from __future__ import annotations
+
+import logging
+import time
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from hf_diloco._deprecated import renamed_arguments
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.errors import DiLoCoError, DiLoCoWarning
+from hf_diloco.integrations.shared.data_session import DataSession
+from hf_diloco.integrations.shared.model_files import ConfigFiles
+from hf_diloco.learner.agreement import Ranks
+from hf_diloco.learner.follower import Follower
+from hf_diloco.learner.joining import has_ended
+from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.notice import Notice
+from hf_diloco.learner.preemption import Preemption
+from hf_diloco.learner.stop_vote import StopVote
+from hf_diloco.processes.heartbeat import Heartbeat
+
+logger = logging.getLogger(__name__)
+
+
+class Shutdown:
+    """Decides when a learner must stop, and sends its last steps to the syncer. Call its methods on all ranks.
+
+    Attributes:
+        has_ended: Whether the learner has finished or left.
+        holds_global: Whether the model holds the final global parameters.
+        interrupted: A function that returns whether this rank must stop waiting.
+    """
+
+    def __init__(
+        self,
+        learner: Leader | Follower,
+        plugin: DiLoCoPlugin,
+        ranks: Ranks,
+        *,
+        preemption: Preemption,
+        heartbeat: Heartbeat,
+        stop_vote: StopVote,
+        files: ConfigFiles,
+        data: DataSession,
+    ) -> None:
+        self.has_ended = False
+        self.holds_global = False
+        self.interrupted = partial(_poll, preemption, heartbeat)  # the learner must not refer to `self`
+        self._learner = learner
+        self._plugin = plugin
+        self._ranks = ranks
+        self._preemption = preemption
+        self._heartbeat = heartbeat
+        self._stop_vote = stop_vote
+        self._files = files
+        self._data = data
+        self._departs_at: float | None = None  # between `drain` and `depart`
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether this learner is being preempted. With several ranks, it changes on all of them at the same batch."""
+        if self._ranks.size == 1:
+            return self._preemption.requested()
+        return self._learner.interrupted or self._stop_vote.has_passed
+
+    def abandons_step(self) -> bool:
+        """Return whether a preempted learner must stop in the middle of a step. Call this after each micro-batch.
+
+        The parameters and the optimizer state are still those of the last completed step. The batches of the abandoned
+        step are never reported as read, so the syncer assigns them again.
+        """
+        self._heartbeat.beat()
+        return not self.has_ended and self._stop_vote.after_micro_batch()
+
+    def abandons_evaluation(self) -> bool:
+        """Return whether a preempted learner must stop evaluating. Call this after each evaluation batch."""
+        self._heartbeat.beat()
+        self._stop_vote.after_prediction()
+        return self.stop_requested
+
+    def finish(self) -> None:
+        """Wait for the final global parameters, unless preempted."""
+        self._files.send_changes()
+        self._data.finish()
+        self.holds_global = self._learner.finish(interrupted=self.interrupted)
+        self.has_ended = self.holds_global or not self.stop_requested
+        if self.holds_global:
+            has_ended(self._plugin.syncer)
+
+    def keep_global(self, best: str | None = None) -> None:
+        """Restore the final global parameters and warn if they were modified. Skipped if any rank sets ``best``."""
+        # With node-local output directories, only the ranks of the first node find the best checkpoint.
+        if self.holds_global and not self._ranks.any(bool(best)) and (changed := self._learner.put_back()):
+            warnings.warn(
+                f"{len(changed)} tensors of the model changed after the run ended (the first: {changed[0]!r}), "
+                "possibly in a callback, and were reset to the global parameters. Modify the model after training "
+                "returns.",
+                DiLoCoWarning,
+                stacklevel=3,
+            )
+
+    @renamed_arguments(for_good="permanently")
+    def leave(self, reason: str, *, permanently: bool = True, preempted: bool = False) -> None:
+        """Send the unmerged steps to the syncer and disconnect. The model keeps its local parameters."""
+        self.has_ended = True
+        logger.info("%s leaves the run (%s); its model keeps the local parameters", self, reason)
+        self._files.send_changes()
+        self._learner.leave(
+            reason, drain_seconds=self._plugin.drain_seconds, permanently=permanently, preempted=preempted
+        )
+
+    def drain(self) -> None:
+        """Begin to handle a preemption by sending the unmerged steps. Safe to call more than once.
+
+        The caller then saves a checkpoint and calls :meth:`depart`. On a slow link, uploads continue during the save.
+        """
+        if self.has_ended:
+            return
+        self.has_ended = True
+        notice = Notice.of(self._plugin).after(self._preemption.elapsed_seconds)
+        logger.warning(
+            "%s %s: merging its remaining steps for at most %.0f s, then saving and exiting",
+            self,
+            self._stop_reason,
+            notice.drain_seconds,
+        )
+        departs_at = time.monotonic() + notice.send_seconds
+        with self._logging_send_errors():
+            self._files.send_changes()
+            is_complete = self._learner.drain(self._stop_reason, notice.drain_seconds)
+            self._departs_at = departs_at
+            if is_complete:
+                self.depart()
+
+    def depart(self) -> None:
+        """Use the rest of the notice to send what :meth:`drain` has left, and disconnect. Safe to call repeatedly."""
+        if self._departs_at is None:
+            return
+        seconds = max(self._departs_at - time.monotonic(), 0.0)
+        self._departs_at = None
+        with self._logging_send_errors():
+            self._learner.leave(self._stop_reason, drain_seconds=seconds, permanently=False, preempted=True)
+
+    @property
+    def _stop_reason(self) -> str:
+        return f"told to stop ({self._preemption.reason or 'by another rank of this learner'})"
+
+    @contextmanager
+    def _logging_send_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except DiLoCoError as error:  # the checkpoint must still be saved
+            logger.error("%s could not send its unmerged steps: %s", self, error)
+
+    def __str__(self) -> str:
+        return f"[learner {self._plugin.learner_id} · step {self._learner.global_step}]"
+
+
+def _poll(preemption: Preemption, heartbeat: Heartbeat) -> bool:
+    """Return whether this rank must stop. The learner asks at each step and during its waits, which are no hangs."""
+    heartbeat.beat()
+    return preemption.requested()
