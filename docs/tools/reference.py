@@ -43,7 +43,9 @@ def _settings() -> Iterator[str]:
     yield "## Run settings"
     yield (
         "Pass these to `hf-diloco launch` or `hf-diloco syncer`, or use the fields of `SyncerConfig` in Python. With "
-        "`launch`, `--expected-learners` and `--data-shards` default to `--num-learners`."
+        "`launch`, `--expected-learners` and `--data-shards` default to `--num-learners`. A resumed run keeps its "
+        "stored settings. To reset one that can change, pass `auto`, as in `--outer-lr auto` (except for `--mirror` "
+        "and `--total-steps`)."
     )
     yield _table(
         ["Flag and field", "Default", "Can change on resume", "Description"],
@@ -118,7 +120,7 @@ def _signature(name: str, function: Any) -> str:
     for one in signature.parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
-        if one.name not in ("self", "cls"):
+        if one.name not in ("self", "cls") and not one.name.startswith("_"):
             stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
             annotation = "" if one.annotation is one.empty else f": {one.annotation}"
             default = "" if one.default is one.empty else " = " + re.sub(r"<.*>", "...", repr(one.default))

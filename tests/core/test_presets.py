@@ -26,7 +26,7 @@ pytestmark = pytest.mark.fast
         ({"outer_lr": 0.5, "merge": "orthogonal"}, "orthogonal"),
         ({"preset": "low-bandwidth"}, "balanced"),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, "rda"),
-        ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "auto"),
+        ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "balanced"),
         ({"preset": "low-bandwidth", "wire_format": "bf16", "outer_boost": 0}, "balanced"),
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
@@ -66,8 +66,9 @@ def test_invalid_outer_boost_is_rejected(boost):
 
 
 def test_stored_run_keeps_its_preset_values(tmp_path):
-    stored = config_to_dict(SyncerConfig(preset="low-bandwidth", merge="auto", sync_every=100, wire_format="int4"))
-    del stored["outer_boost"]
+    stored = config_to_dict(SyncerConfig(preset="low-bandwidth", sync_every=100, wire_format="int4"))
+    stored["merge"] = "auto"
+    del stored["outer_boost"], stored["not_given"]
     directory = RunDirectory(tmp_path)
     directory.config.write_text(json.dumps(stored))
     started = events.to_line(events.Values(learner_id=0, digests=[]))

@@ -26,7 +26,7 @@ from hf_diloco.processes.target import NOT_ATTACHABLE
 _RAY = "Ray cluster"
 
 
-@options.with_settings
+@options.with_resumable_settings
 @options.with_job_options
 def launch(
     script: options.Script,

@@ -16,7 +16,7 @@ import typer
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.cli.help import show_all_options
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import ACCEPT_AUTO, AUTO, SyncerConfig, without_auto
 from hf_diloco.launcher.commands import as_flags as as_flags
 from hf_diloco.launcher.config_file import job_defaults, resolve_defaults, run_settings
 from hf_diloco.launcher.job_options import NAMES, JobOptions
@@ -141,6 +141,16 @@ def script_command(script: str, script_args: list[str] | None, module: bool) -> 
 
 def with_settings(command: Command) -> Command:
     """Add a CLI option for each `SyncerConfig` field, and pass the specified values to the command as `settings`."""
+
+    @functools.wraps(command)
+    def for_new_run(settings: dict[str, Any], **others: Any) -> None:
+        command(settings=without_auto(settings), **others)
+
+    return with_resumable_settings(for_new_run)
+
+
+def with_resumable_settings(command: Command) -> Command:
+    """Add the options of `with_settings`, but also pass on the value "auto", which resets a stored setting."""
     return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
 
 
@@ -203,7 +213,9 @@ def with_flags(config: type, argument: str, panel: str, kind: type | None = None
     def add(command: Command) -> Command:
         starts_learners = {"num_learners", "script"} <= inspect.signature(command).parameters.keys()
         annotations = {
-            field.name: Annotated[(kind or hints[field.name]) | None, _option(field, panel, starts_learners)]
+            field.name: Annotated[
+                (kind or hints[field.name]) | None, _option(field, hints[field.name], panel, starts_learners)
+            ]
             for field in dataclasses.fields(config)
         }
         return _with_group(command, argument, annotations)
@@ -228,14 +240,33 @@ def _with_group(command: Command, argument: str, annotations: dict[str, Any], po
     return _with_parameters(wrapped, [*own[:index], *flags, *own[index:]])
 
 
-def _option(field: dataclasses.Field[Any], panel: str, starts_learners: bool) -> Any:
+def _option(field: dataclasses.Field[Any], hint: Any, panel: str, starts_learners: bool) -> Any:
     text = field.metadata["help"]
     default = _shown(field.default)
     if starts_learners and field.name in _DEFAULT_TO_NUM_LEARNERS:
         text = text.partition(" Default:")[0]
         default = "--num-learners"
     names = _flags_of(field.name)
-    return typer.Option(*names, help=text, show_default=default, rich_help_panel=_panel_of(field.name) or panel)
+    parsing = _number_or_auto(hint) if field.name in ACCEPT_AUTO else {}
+    return typer.Option(
+        *names, help=text, show_default=default, rich_help_panel=_panel_of(field.name) or panel, **parsing
+    )
+
+
+def _number_or_auto(hint: Any) -> dict[str, Any]:
+    """Return the arguments that make a numeric option accept "auto"."""
+    kind = (typing.get_args(hint) or [hint])[0]
+    if kind is str:
+        return {}
+
+    def parse(text: str) -> Any:
+        try:
+            return AUTO if text == AUTO else kind(text)
+        except ValueError:
+            raise typer.BadParameter(f"{text!r} is not a valid {kind.__name__}. Pass a number, or auto.") from None
+
+    parse.__name__ = kind.__name__  # shown in --help
+    return {"parser": parse}
 
 
 def _shown(default: Any) -> str | bool:

@@ -23,13 +23,14 @@ from hf_diloco.cli.options import (
     config_file_option,
     job_option,
     rollback_option,
-    with_settings,
+    with_resumable_settings,
 )
 from hf_diloco.config import split_address
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
 from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
 from hf_diloco.links.port.starting import StartingPort
+from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.metrics import Tracking, serve
 from hf_diloco.storage.run_directory import RunDirectory
@@ -39,7 +40,7 @@ from hf_diloco.syncer.history.restore import restore_if_empty
 _REFRESH_SECONDS = 0.5
 
 
-@with_settings
+@with_resumable_settings
 def syncer(
     listen: Annotated[str, job_option("listen", show_default=False)],
     run_dir: Annotated[Path, job_option("run_dir", show_default=False)],
@@ -90,6 +91,7 @@ def syncer(
         directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
         log = None if print_log else directory.logs / "syncer.log"
         with Display(console, directory.path) as display, _logging_to(console, log):
+            announce_algorithm(config, display.message)
             display.message("Starting the syncer...")
             if no_tls and not is_loopback(host):
                 display.message(

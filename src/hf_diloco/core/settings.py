@@ -6,9 +6,9 @@ import dataclasses
 import inspect
 import math
 import typing
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Iterable, Mapping
+from dataclasses import InitVar, dataclass, field
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -35,11 +35,27 @@ class DefaultNumber(int):
 class _DefaultText(str):
     """Marks a string as a default, so that a preset may replace it."""
 
+    def __str__(self) -> str:
+        return self  # argparse passes a default through `str`, which must not make it explicit
+
 
 class _DefaultRate(float):
     """Marks a float as a default, so that a preset may replace it."""
 
 
+class _Origin(NamedTuple):
+    """The values that a config filled in under a preset. `dataclasses.replace` passes this record to the copy."""
+
+    preset: str | None
+    filled: dict[str, Any]
+
+
+AUTO = "auto"  # as the value of a setting, selects its default
+NOT_GIVEN = "not_given"  # the key under which stored settings list those that the user did not set
+OUTER_SETTINGS = ("outer_lr", "outer_momentum")
+# Whoever configures the outer optimizer gets exactly that optimizer, without the additions of the default.
+IMPLIED_BY_OUTER_SETTINGS = {"merge": "rda", "outer_boost": 0.0, "weight_decay_exponent": 0.0}
+_AUTOMATIC_SINCE_0_6 = ("wire_format", "sync_every", "expected_learners")
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
@@ -48,6 +64,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "merge": "rda-per-tensor",
         "on_arrival": "overwrite",
         "sync_every": 24,
+        "wire_format": "bf16",
         "outer_lr": 0.7,
         "outer_momentum": 0.9,
         "outer_boost": 0.0,
@@ -63,9 +80,12 @@ def _setting(default: Any, help: str) -> Any:
     return field(default=default, metadata={"help": help})
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, eq=False)
 class SyncerConfig:
     """Settings of a run. The syncer owns them and sends them to each learner that joins.
+
+    Defaults and the preset are resolved when the config is created, so each field holds the value in effect. A copy
+    made with `dataclasses.replace` is resolved again only if its preset differs.
 
     Raises:
         ConfigError: A value has the wrong type or is out of range.
@@ -91,7 +111,7 @@ class SyncerConfig:
         "Minimum number of learners (K) in a merge. With fewer connected, training continues and merges pause. "
         "Learners that finished or left permanently are not waited for. With 1, the fastest learner sets the pace.",
     )
-    expected_learners: int = _setting(1, "Number of learners to wait for before training starts.")
+    expected_learners: int = _setting(DefaultNumber(1), "Number of learners to wait for before training starts.")
     start_timeout_seconds: float = _setting(
         300.0, "Start without the missing learners this long after the first learner is ready."
     )
@@ -106,14 +126,18 @@ class SyncerConfig:
         _DefaultText("balanced"),
         "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
         "balanced (orthogonal, but dominant directions keep their length), rda-per-tensor (as in the paper), "
-        "average, or auto (the default up to 0.5). If an outer optimizer setting is given, the default is rda.",
+        "or average. If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
         _DefaultText("carry"),
         "How a learner applies a merged fragment: carry (keep local progress that is not merged yet) or overwrite "
         "(replace the fragment, as in the paper).",
     )
-    outer_lr: float = _setting(_DefaultRate(1.0), "Learning rate of the outer optimizer (SGD).")
+    outer_lr: float = _setting(
+        _DefaultRate(1.0),
+        "Learning rate of the outer optimizer (SGD). On a new run, setting this or outer_momentum, even to the "
+        "default value, also changes the defaults of merge, outer_boost and weight_decay_exponent.",
+    )
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
@@ -121,9 +145,8 @@ class SyncerConfig:
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
-        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)), or by 1 + "
-        "outer_boost for a classifier with merge=auto and M > 1. If outer_lr or outer_momentum is given, the "
-        "default is 0.",
+        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). If outer_lr or "
+        "outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2."
@@ -199,9 +222,16 @@ class SyncerConfig:
         "Divide the weight decay of AdamW by expected_learners to this power. With 0.5, it regularizes about as much "
         "as in data-parallel training on the combined batch. If outer_lr or outer_momentum is given, the default is 0.",
     )
+    _origin: InitVar = None  # type: ignore[type-arg]  # Python 3.10 cannot evaluate `InitVar[...]` as a type hint
 
-    def __post_init__(self) -> None:
-        self._resolve_defaults()
+    def __post_init__(self, origin: _Origin | None) -> None:
+        values = {name: getattr(self, name) for name in DEFAULTS}
+        resolved, not_given = _resolve(values, origin)
+        filled = {name: resolved[name] for name in not_given}
+        vars(self).update(resolved, _origin=_Origin(resolved["preset"], filled))
+        self._validate()
+
+    def _validate(self) -> None:
         require_types(self)
         for name, kind in annotations_of(self).items():
             if kind.startswith("int") and name != "max_quarantined":  # all of them are counts
@@ -243,15 +273,29 @@ class SyncerConfig:
                 " to the number of learners you start.",
             )
 
-    def _resolve_defaults(self) -> None:
-        given = {}
-        for name, value in list(vars(self).items()):
-            if isinstance(value, _DefaultText | _DefaultRate):
-                object.__setattr__(self, name, str(value) if isinstance(value, str) else float(value))
-            elif value is not None and not isinstance(value, DefaultNumber):
-                given[name] = value
-        for name, value in with_implied_settings(given).items():
-            object.__setattr__(self, name, value)
+    def __eq__(self, other: object) -> bool:
+        return self._behavior() == other._behavior() if isinstance(other, SyncerConfig) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._behavior())
+
+    def _behavior(self) -> tuple[Any, ...]:
+        return self.merges_early, *((getattr(self, name), self.is_automatic(name)) for name in DEFAULTS)
+
+    def is_automatic(self, name: str) -> bool:
+        """Return whether the run may adapt a setting, because neither the user nor a preset has fixed it.
+
+        A run that was started by an earlier release adapts only the settings that that release adapted.
+        """
+        if name not in _AUTOMATIC_SINCE_0_6:
+            return isinstance(getattr(self, name), DefaultNumber)
+        is_preset = name in PRESETS.get(self.preset or "", ())
+        return name in _filled(self) and not is_preset and getattr(self, name) == DEFAULTS[name]
+
+    @property
+    def merges_early(self) -> bool:
+        """Whether merges are more frequent early in the run."""
+        return isinstance(self.sync_every, DefaultNumber)
 
     @property
     def weight_decay_factor(self) -> float:
@@ -262,6 +306,69 @@ class SyncerConfig:
     def paper(cls, **settings: Any) -> SyncerConfig:
         """Return a config with the paper's settings, except that RDA is row-wise (unlike ``preset="paper"``)."""
         return cls(**{**PRESETS["paper"], "merge": "rda", **settings})
+
+
+DEFAULTS: dict[str, Any] = {item.name: item.default for item in dataclasses.fields(SyncerConfig)}
+# A mirror may be named "auto", and the length of a run has no default to return to.
+ACCEPT_AUTO = tuple(name for name in MAY_CHANGE if name not in ("mirror", "total_steps"))
+
+
+def is_auto(name: str, value: Any) -> bool:
+    """Return whether ``value`` asks for the default of a setting."""
+    return name in ACCEPT_AUTO and isinstance(value, str) and value == AUTO
+
+
+def without_auto(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the explicit settings of a new run, for which "auto" is the same as omitting a setting.
+
+    The exception is ``merge="auto"``, which selects the default rule even if other settings imply another one.
+    """
+    explicit = {name: value for name, value in given.items() if not is_auto(name, value)}
+    if is_auto("merge", given.get("merge")):
+        explicit["merge"] = _plain("merge", DEFAULTS["merge"])
+    return explicit
+
+
+def _resolve(values: dict[str, Any], origin: _Origin | None) -> tuple[dict[str, Any], list[str]]:
+    """Return the value in effect for each constructor argument, and the names of those that were not given."""
+    if origin is None:
+        given = without_auto({name: value for name, value in values.items() if not _is_unset(name, value)})
+    else:
+        unchanged = [name for name, value in origin.filled.items() if _is_same(values[name], value)]
+        if values["preset"] == origin.preset:
+            return {name: _plain(name, value) for name, value in values.items()}, unchanged
+        given = {name: value for name, value in values.items() if name not in unchanged and not _is_unset(name, value)}
+    resolved = {name: _plain(name, value) for name, value in DEFAULTS.items()} | with_implied_settings(given)
+    return resolved, [name for name, default in DEFAULTS.items() if name not in given and _is_unset(name, default)]
+
+
+def _is_unset(name: str, value: Any) -> bool:
+    if value is None:
+        return DEFAULTS[name] is None
+    return isinstance(value, DefaultNumber | _DefaultText | _DefaultRate)
+
+
+def _is_same(value: Any, filled: Any) -> bool:
+    """Return whether `dataclasses.replace` copied a filled-in value, as opposed to being passed an equal one."""
+    if isinstance(filled, str):
+        return value is filled  # `_plain` created this object, so it is not a caller's literal
+    return type(value) is type(filled) and bool(value == filled)
+
+
+def _plain(name: str, value: Any) -> Any:
+    """Remove the marker from a default, since serializers reject it. Numbers that are stored as ``None`` keep it."""
+    if isinstance(value, _DefaultText):
+        return str.__str__(value)
+    if isinstance(value, _DefaultRate):
+        return float(value)
+    if isinstance(value, DefaultNumber) and name == "expected_learners":
+        return int(value)
+    return value
+
+
+def _filled(config: SyncerConfig) -> dict[str, Any]:
+    origin: _Origin = vars(config)["_origin"]
+    return origin.filled
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -275,11 +382,8 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     preset = given.get("preset")
     if preset not in (None, *PRESETS):
         raise ConfigError(Setting("preset", preset), f" is unknown; it must be one of {', '.join(PRESETS)}.")
-    implied = dict(PRESETS[preset]) if preset else {}
-    if given.keys() & {"outer_lr", "outer_momentum"}:  # true of every stored run, even one without outer_boost
-        implied.setdefault("merge", "rda")
-        implied["outer_boost"] = implied["weight_decay_exponent"] = 0.0
-    return {**implied, **given}
+    implied = IMPLIED_BY_OUTER_SETTINGS if given.keys() & OUTER_SETTINGS else {}
+    return {**implied, **PRESETS.get(preset or "", {}), **given}
 
 
 def require_types(config: Any) -> None:
@@ -309,15 +413,67 @@ def require(config: Any, name: str, holds: bool, allowed: str) -> None:
 def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings as stored in the run's ``config.json``, with ``None`` for adaptive defaults."""
     settings = dataclasses.asdict(config)
-    return {name: None if isinstance(value, DefaultNumber) else value for name, value in settings.items()}
+    values = {name: None if isinstance(value, DefaultNumber) else value for name, value in settings.items()}
+    return {**values, NOT_GIVEN: sorted(_filled(config))}
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
-    """Create a config from the output of :func:`config_to_dict`. Invalid settings raise ``ConfigError``."""
-    known = {item.name for item in dataclasses.fields(SyncerConfig)}
-    if unknown := values.keys() - known:
-        raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(known))}.")
-    return SyncerConfig(**{name: value for name, value in values.items() if value is not None})
+    """Create a config from settings or the output of :func:`config_to_dict`. Raise ``ConfigError`` if invalid."""
+    if unknown := values.keys() - {*DEFAULTS, NOT_GIVEN}:
+        raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(DEFAULTS))}.")
+    settings = {name: value for name, value in values.items() if value is not None}
+    if NOT_GIVEN not in settings:
+        return SyncerConfig(**settings)
+    not_given = settings.pop(NOT_GIVEN)
+    if not isinstance(not_given, list):
+        raise ConfigError(f"{NOT_GIVEN} must be a list of settings, not {not_given!r}.")
+    settings = DEFAULTS | with_implied_settings(settings)  # a run that predates outer_boost has none
+    filled = {name: value for name, value in settings.items() if name in not_given}
+    return SyncerConfig(**settings, _origin=_Origin(settings["preset"], filled))
+
+
+def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
+    """Create a config from the settings that any release stored. Those of releases up to 0.5 all count as given."""
+    return config_from_dict({NOT_GIVEN: [], **values})
+
+
+def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[str]) -> SyncerConfig:
+    """Return ``config`` with the named settings of ``source``. Those that are automatic there remain so."""
+    changed = {name: getattr(source, name) for name in names}
+    filled = {name: value for name, value in _filled(config).items() if name not in changed}
+    filled |= {name: value for name, value in _filled(source).items() if name in changed}
+    return dataclasses.replace(config, **changed, _origin=_Origin(config.preset, filled))
+
+
+def changed_on_resume(config: SyncerConfig, changes: Mapping[str, Any]) -> SyncerConfig:
+    """Return the settings of a run that is resumed with ``changes``, which must all be in ``MAY_CHANGE``.
+
+    A new value changes only its own setting. "auto" restores the preset's value or the default. If that leaves the
+    outer optimizer at its defaults, the settings that configuring it had implied are restored too.
+    """
+    defaults = SyncerConfig(preset=config.preset)
+    explicit = without_auto(changes)
+    restored = changes.keys() - explicit.keys()
+    values = config_to_dict(copy_settings(config, defaults, restored))
+    values[NOT_GIVEN] = [name for name in values[NOT_GIVEN] if name not in explicit]
+    resumed = config_from_dict(values | explicit)
+    has_default_optimizer = all(getattr(resumed, name) == getattr(defaults, name) for name in OUTER_SETTINGS)
+    if restored.isdisjoint(OUTER_SETTINGS) or not has_default_optimizer:
+        return resumed
+    implied = [name for name in implied_settings(config) if name in MAY_CHANGE and name not in explicit]
+    return copy_settings(resumed, defaults, implied)
+
+
+def implied_settings(config: SyncerConfig) -> dict[str, Any]:
+    """Return the settings that differ from their defaults only because the outer optimizer was configured."""
+    filled = _filled(config)
+    is_origin_known = any(name not in MAY_CHANGE for name in filled)  # releases up to 0.5 did not record it
+    preset = PRESETS.get(config.preset or "", {})
+    return {
+        name: value
+        for name, value in IMPLIED_BY_OUTER_SETTINGS.items()
+        if getattr(config, name) == value and name not in preset and (name in filled or not is_origin_known)
+    }
 
 
 def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -326,14 +482,24 @@ def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
     return {name: None if value == former_defaults.get(name) else value for name, value in stored.items()}
 
 
+def given_settings(config: SyncerConfig) -> dict[str, Any]:
+    """Return the settings that the user chose or, for a run of a release up to 0.5, those that reproduce it."""
+    if not _filled(config):
+        return minimal_settings(config)
+    return {name: getattr(config, name) for name in DEFAULTS if name not in _filled(config)}
+
+
 def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings needed to reproduce a configuration, omitting defaults and preset values.
 
     A resumed run reads the omitted values from its run directory, so it keeps the defaults that it started with.
     """
     values = config_to_dict(config)
+    del values[NOT_GIVEN]
     given: dict[str, Any] = {"preset": config.preset} if config.preset else {}
     for _ in range(2):  # the first pass may add an outer optimizer setting, which changes other defaults
         implied = config_to_dict(config_from_dict(given))
         given |= {name: value for name, value in values.items() if value != implied[name]}
-    return given
+    reproduced = config_from_dict(given)
+    fixed = [name for name in DEFAULTS if reproduced.is_automatic(name) and not config.is_automatic(name)]
+    return given | {name: values[name] for name in fixed}

@@ -21,7 +21,7 @@ import msgspec
 import yaml
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import SyncerConfig, is_auto
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.job_options import NAMES, JobOptions
 
@@ -169,7 +169,8 @@ def _read_section(path: Path, sections: Iterable[yaml.Node]) -> dict[str, Any]:
                 raise ConfigError(f"{where}: {SECTION} has no setting {key.value!r}. Did you mean {nearest!r}?")
             if name in values:
                 raise ConfigError(f"{where}: {name} is set twice. Keep one of the values.")
-            values[name] = None if _is_null(node) else _convert(node, _TYPES[name], f"{where}: {name}")
+            kind = str if is_auto(name, node.value) else _TYPES[name]
+            values[name] = None if _is_null(node) else _convert(node, kind, f"{where}: {name}")
     return {name: value for name, value in values.items() if value is not None}
 
 

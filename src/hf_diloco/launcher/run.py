@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.config import DiLoCoPlugin, choose_transport
-from hf_diloco.core.settings import SyncerConfig, config_from_dict, minimal_settings
+from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, minimal_settings, without_auto
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command
@@ -24,6 +24,7 @@ from hf_diloco.launcher.local import LocalBackend
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
+from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import holds_run, restore_if_empty
@@ -145,6 +146,8 @@ class Run:
         self._variables = attach_variable(attach) | as_variables(num_ranks=self._plan.num_processes)
         self._backend: Backend = backend or LocalBackend()
         self._settings = run_settings(defaults) | settings
+        if not resume:
+            self._settings = without_auto(self._settings)
         if job.epochs is not None and "total_steps" in self._settings:
             raise ConfigError("--epochs and --total-steps both set the length of the run. Pass only one of them.")
         self._epochs = job.epochs
@@ -187,6 +190,9 @@ class Run:
             environment = self._plan.environment | self._variables | as_variables(epochs=epochs)
             supervisor = self._backend.supervisor(directory, dataclasses.replace(self._plan, environment=environment))
             settings = stored or self._new_settings(supervisor.num_startable_learners)
+            config = config_from_dict(settings)
+            if stored:  # the syncer reads the stored settings itself; as flags, they would all become explicit
+                settings = self._settings | {name: stored[name] for name in ("syncer_shards", "num_shards")}
             store_epochs(directory, epochs)
             directory.address.unlink(missing_ok=True)  # the learners are given the new port
         self._stale_status_time = directory.load_status().time
@@ -194,10 +200,12 @@ class Run:
         if self._stop_requested:
             supervisor.request_stop()
         options = _without_none(settings | self._syncer_options)
+        reporter = reporter or LogReporter()
+        announce_algorithm(config, reporter.message)
 
         def supervise() -> None:
             try:
-                self._result.set_result(supervisor.run(reporter or LogReporter(), options))
+                self._result.set_result(supervisor.run(reporter, options))
             except BaseException as error:
                 self._result.set_exception(error)
 
@@ -301,7 +309,6 @@ class Run:
             raise ConfigError(f"{directory.path} has no run to resume. Omit --resume to start a new run.")
         if self._resume:
             settings = directory.settings_of_run(self._settings)
-            config_from_dict(settings)
             return settings
         if directory.has_checkpoints:
             raise ConfigError(
@@ -319,6 +326,8 @@ def _without_none(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _explicit_settings(config: SyncerConfig | Mapping[str, Any] | None) -> dict[str, Any]:
+    if isinstance(config, Mapping) and NOT_GIVEN in config:  # the output of `config_to_dict`
+        config = config_from_dict(config)
     if isinstance(config, SyncerConfig):
         config = minimal_settings(config)
     return _without_none(config or {})

@@ -13,7 +13,7 @@ from msgspec import UNSET, Struct
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.settings import SyncerConfig, config_from_dict
+from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.data_records import Allotment, DataPlan
 from hf_diloco.protocol.messages import RoundId, Shares, Version
@@ -169,10 +169,9 @@ class Recording:
         return self._recipients[fragment_index].count(*version)
 
     def _on_start(self, number: int, event: events.Start) -> None:
-        config = config_from_dict(event.config)
+        config = config_from_stored(event.config)
         if self.initial[0]:  # this syncer resumes the run
-            changed = {name: getattr(config, name) for name in _CHANGEABLE}
-            self.configs[event.incarnation] = replace(self.config, **changed)
+            self.configs[event.incarnation] = copy_settings(self.config, config, _CHANGEABLE)
         else:
             self.config = config
             self.incarnation = event.incarnation

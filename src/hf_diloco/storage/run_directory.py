@@ -25,9 +25,11 @@ from hf_diloco.config import read_secret_file
 from hf_diloco.core.settings import (
     MAY_CHANGE,
     SyncerConfig,
+    changed_on_resume,
     config_from_dict,
+    config_from_stored,
     config_to_dict,
-    with_implied_settings,
+    given_settings,
     without_fixed_waits,
 )
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
@@ -237,22 +239,22 @@ class RunDirectory:
             stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
             if run_format.check_format(self.path) < 4:
                 stored = without_fixed_waits(stored)
-            settings = config_to_dict(config_from_dict(stored))
+            config = config_from_stored(stored)
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(
                 f"{self.config} cannot be read: {str(error).rstrip('.')}. Restore it from the `config` of the last "
                 f"`start` event in {self.tape.name}, or choose another --run-dir."
             ) from error
         resolved = self._resolved_settings()
-        if resolved is None:
-            return {**settings, **with_implied_settings(given)}
+        settings = config_to_dict(config)
+        if resolved is None:  # nothing was trained, so all settings are resolved again
+            earlier = given_settings(config)
+            return config_to_dict(config_from_dict({**earlier, **given}))
         for name, value in resolved.items():
             if settings[name] is None:
                 settings[name] = value
         for name, value in given.items():
-            if name in MAY_CHANGE:
-                settings[name] = value
-            elif value != settings[name]:
+            if name not in MAY_CHANGE and value != settings[name]:
                 is_unset = settings[name] is None
                 raise ConfigError(
                     f"The run in {self.path} was started {'without' if is_unset else 'with'} ",
@@ -260,7 +262,8 @@ class RunDirectory:
                     f", not {'with ' if is_unset else ''}{value!r}. Omit --{name.replace('_', '-')} to resume it, or "
                     "choose another --run-dir for a new run.",
                 )
-        return settings
+        changes = {name: value for name, value in given.items() if name in MAY_CHANGE}
+        return config_to_dict(changed_on_resume(config_from_dict(settings), changes))
 
     def _resolved_settings(self) -> dict[str, Any] | None:
         """Return the settings derived from the first learner, or ``None`` if no model has been uploaded yet."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 from hf_diloco.protocol.message_json import from_wire, to_wire
@@ -58,7 +58,7 @@ class RunSpec:
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RunSpec:
         """Deserialize :meth:`to_dict` output. Raise ``ConfigError`` or ``MessageError`` if it is incompatible."""
-        config = config_from_dict(values["config"])
+        config = config_from_stored(values["config"])
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
@@ -127,7 +127,7 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
     Raises ``ConfigError`` if an explicit ``num_fragments`` is too large.
     """
     num_fragments = config.num_fragments
-    if isinstance(num_fragments, DefaultNumber):
+    if config.is_automatic("num_fragments"):
         if config.preset != "paper":
             num_parameters = sum(math.prod(shape) for shape in shapes.values())
             num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import prune_checkpoints
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
@@ -43,7 +43,7 @@ def max_journal_bytes(num_parameters: float) -> float:
 
 def checkpoint_pause_seconds(config: SyncerConfig, write_seconds: float) -> float:
     """Return the time from the end of a checkpoint that took ``write_seconds`` to the start of the next one."""
-    if isinstance(config.checkpoint_every_seconds, DefaultNumber):
+    if config.is_automatic("checkpoint_every_seconds"):
         return max(config.checkpoint_every_seconds, _PAUSE_PER_WRITE * write_seconds)
     return config.checkpoint_every_seconds
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Released, Send, Stop, Version
 from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
@@ -41,7 +41,11 @@ class Ending:
 
     def _finish_wait_seconds(self) -> float:
         seconds = self._config.finish_wait_seconds
-        return max(seconds, IDLE_STEPS * self._members.pace_seconds) if isinstance(seconds, DefaultNumber) else seconds
+        return (
+            max(seconds, IDLE_STEPS * self._members.pace_seconds)
+            if self._config.is_automatic("finish_wait_seconds")
+            else seconds
+        )
 
     def begins_to_drain(self, now: float) -> bool:
         if self.phase != "training" or not self._all_finished(now):

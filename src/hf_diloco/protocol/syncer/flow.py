@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.members import Member, Members
 
@@ -75,7 +75,7 @@ class Flow:
         capacity = [self._update_capacity(member) for member in self._members.present]
         # Only a quorum needs capacity, so that a paused learner does not stop the merges of the others.
         quorum_capacity = sorted(capacity, reverse=True)[: self._members.quorum()][-1]
-        adapts = isinstance(limit, DefaultNumber) and self._min_window < limit
+        adapts = self._config.is_automatic("max_open_rounds") and self._min_window < limit
         return quorum_capacity if adapts else min(quorum_capacity, limit)
 
     def select(self, member: Member, outdated: Collection[int], previous: Sequence[Version | None]) -> Collection[int]:

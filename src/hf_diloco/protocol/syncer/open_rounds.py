@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Ask, RoundClosed, RoundId, Send, Shares, Update, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.flow import Flow
@@ -314,7 +314,7 @@ class DueFragments(dict[int, int]):
         super().__init__()
         self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
-        self._has_ramp = isinstance(config.sync_every, DefaultNumber)
+        self._has_ramp = config.merges_early
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
 
     def advance(self, old: int, new: int) -> None:

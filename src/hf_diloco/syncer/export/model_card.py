@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from hf_diloco.core.model_notes import ModelNotes
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.syncer.status.accounting import Account
 
@@ -29,7 +29,7 @@ def run_facts(
     mean = f", with {num_participants / num_merges:.2f} learners on average" if num_merges else ""
     momentum = "chosen automatically" if config.outer_momentum is None else config.outer_momentum
     boost = f", boost {config.outer_boost}" if config.outer_boost else ""
-    early = " (more often early in the run)" if isinstance(config.sync_every, DefaultNumber) else ""
+    early = " (more often early in the run)" if config.merges_early else ""
     return {
         "learners": f"{sum(item.num_learners for item in accounts)}",
         "outer steps": f"{outer_step:,} of {config.total_steps:,}" if config.total_steps else f"{outer_step:,}",

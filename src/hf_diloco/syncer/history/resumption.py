@@ -8,7 +8,7 @@ import json
 import math
 from collections.abc import Sequence
 
-from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig
+from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, copy_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import Version
@@ -160,8 +160,7 @@ class Resumption:
         if self._resized is not None:
             tape.record(events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs))
             saved = saved.with_spec(run_spec)
-        changed = {name: getattr(self._config, name) for name in MAY_CHANGE if name != "total_steps"}
-        config = dataclasses.replace(run_spec.config, **changed)
+        config = copy_settings(run_spec.config, self._config, set(MAY_CHANGE) - {"total_steps"})
         return dataclasses.replace(saved, run_spec=dataclasses.replace(run_spec, config=config))
 
     def confirm(self, tape: Tape, restored: Sequence[Version]) -> None:

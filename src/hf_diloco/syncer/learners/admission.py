@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hf_diloco
 from hf_diloco.core.fragments import first_difference, most_fragments
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
 from hf_diloco.storage.run_spec import RunSpec
@@ -48,7 +48,7 @@ def rejection_reason(run_spec: RunSpec, hello: Hello) -> str | None:
 def num_fragments_error(config: SyncerConfig, hello: Hello) -> ConfigError | None:
     """Return the error to report if an explicit ``num_fragments`` is too large for the learner's model."""
     most = most_fragments(dict(hello.shapes))
-    if isinstance(config.num_fragments, DefaultNumber) or config.num_fragments <= most:
+    if config.is_automatic("num_fragments") or config.num_fragments <= most:
         return None
     return ConfigError(
         Setting("num_fragments", config.num_fragments),

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 import hf_diloco
-from hf_diloco.core.settings import DefaultNumber, SyncerConfig
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.saved_run import History, SavedRun
@@ -67,7 +67,7 @@ def _while_waiting(process: SyncerProcess, now: float) -> Status:
         status = _from_checkpoint(process.resumption.saved, process.resumption.history, now)
     else:
         status = Status(total_steps=config.total_steps)
-        if not isinstance(config.num_fragments, DefaultNumber):  # the default depends on the model
+        if not config.is_automatic("num_fragments"):  # the default depends on the model
             status.num_fragments = config.num_fragments
     status.state = "waiting"
     status.learners_needed = config.expected_learners

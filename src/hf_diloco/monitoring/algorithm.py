@@ -1,0 +1,47 @@
+"""Tells the user which algorithm the settings of a run select."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig, given_settings, implied_settings
+
+
+def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> None:
+    """Pass a summary of the algorithm to ``message``, and a notice if one setting has changed others."""
+    message(f"Algorithm: {_merges(config)}; {_outer_optimizer(config)}; {_transfers(config)}.")
+    given = given_settings(config)
+    causes = [_flag(name) for name in OUTER_SETTINGS if given.get(name) is not None]
+    implied = [f"{_flag(name)} {value}" for name, value in implied_settings(config).items()]
+    if causes and implied:
+        remedy = " ".join(f"{flag} auto" for flag in causes)
+        message(
+            f"Setting {' and '.join(causes)} also selects {' '.join(implied)}. For the default merge, pass {remedy}.",
+            "yellow",
+        )
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _merges(config: SyncerConfig) -> str:
+    parts = [
+        "merge rule of release 0.5 (--merge auto updates it)" if config.merge == "auto" else f"{config.merge} merge"
+    ]
+    if config.on_arrival == "overwrite":
+        parts.append("overwrite on arrival")
+    if not config.weight_decay_exponent:
+        parts.append("unscaled weight decay")
+    return ", ".join(parts)
+
+
+def _outer_optimizer(config: SyncerConfig) -> str:
+    momentum = "auto" if config.outer_momentum is None else f"{config.outer_momentum:g}"
+    return f"outer SGD (lr {config.outer_lr:g}, momentum {momentum}, boost {config.outer_boost:g})"
+
+
+def _transfers(config: SyncerConfig) -> str:
+    wire_format = "auto" if config.is_automatic("wire_format") else config.wire_format
+    interval = "auto" if config.is_automatic("sync_every") else f"{config.sync_every} steps"
+    return f"wire format {wire_format}, interval {interval}"
