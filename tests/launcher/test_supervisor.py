@@ -145,7 +145,7 @@ def test_shutdown_seconds_extends_the_syncer_deadline(launch, given, deadline):
 def test_start_waits_for_as_long_as_the_syncer_reads(monkeypatch, reads_until):
     sleeps = []
     monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=sleeps.__len__, sleep=sleeps.append))
-    child = Mock(poll=lambda: None, usage=lambda: Usage(0, 10**6 * min(len(sleeps), reads_until)))
+    child = Mock(poll=lambda: None, usage=lambda: Usage({}, 10**6 * min(len(sleeps), reads_until)))
     run = Mock(_num_stop_requests=0)
     run.directory.load_status = lambda: Status(time=1 if len(sleeps) < 3600 else 2, address="host:1")
     if reads_until == 3600:

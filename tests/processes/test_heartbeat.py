@@ -1,10 +1,12 @@
-"""Tests that the heartbeat's daemon thread is not the one that frees the learner."""
+"""Tests for the heartbeat's background thread."""
 
 import threading
 import weakref
 
 import pytest
+from children import wait_until
 
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.heartbeat import Heartbeat
 
 pytestmark = pytest.mark.fast
@@ -22,3 +24,15 @@ def test_stop_releases_the_learner_in_the_calling_thread():
     del learner
     heartbeat.stop()
     assert freed_by == [threading.current_thread()]
+
+
+def test_heartbeat_of_another_process_is_passed_on(tmp_path, monkeypatch):
+    events = tmp_path / "events"
+    events.touch()
+    monkeypatch.setenv(lifecycle.VARIABLE, str(events))
+    heartbeat, has_reported = Heartbeat(), threading.Event()
+    starter = threading.Thread(target=heartbeat.start, args=(0.1, has_reported.set))  # so that no thread is probed
+    starter.start()
+    starter.join()
+    wait_until(lambda: lifecycle.beat(str(events)) or has_reported.is_set(), "the report to the syncer")
+    heartbeat.stop()

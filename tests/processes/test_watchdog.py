@@ -11,6 +11,7 @@ from hf_diloco.launcher.worker import Worker
 from hf_diloco.processes import lifecycle, watchdog
 from hf_diloco.processes.activity import StallTimer, Usage
 from hf_diloco.processes.child import Child
+from hf_diloco.syncer.learners.hangs import HUNG_SECONDS
 
 SCRIPT = """
 import ctypes, os, signal, subprocess, sys, time
@@ -84,11 +85,17 @@ def test_slow_learner_is_not_killed(start):
 
 @pytest.mark.fast
 @pytest.mark.parametrize(
-    ("per_second", "expires_at"), [(Usage(0.01, 5000), 600), (Usage(0.5, 0), 4200), (Usage(0, 10**7), 4200)]
+    ("cpu_shares", "bytes_per_second", "expires_at"),
+    [([0.01] * 32, 5000, 600), ([0.01] * 31 + [0.5], 0, 4200), ([0], 10**7, 4200)],
+    ids=["idle workers", "one busy worker", "saving"],
 )
-def test_timer_expires_one_timeout_after_an_hour_of_work(per_second, expires_at):
+def test_timer_expires_one_timeout_after_an_hour_of_work(cpu_shares, bytes_per_second, expires_at):
+    def measure():
+        seconds = min(now, 3600)
+        return Usage({pid: share * seconds for pid, share in enumerate(cpu_shares)}, bytes_per_second * seconds)
+
     now = 0
-    timer = StallTimer(600, lambda: Usage(*(rate * min(now, 3600) for rate in per_second)))
+    timer = StallTimer(600, measure)
     while not timer.has_expired(now):
         now += 1
     assert now == pytest.approx(expires_at, abs=30)
@@ -111,3 +118,21 @@ def test_timeout_grows_with_the_pauses_of_a_learner(monkeypatch):
     assert not any(map(finds_hang, range(501)))
     last_beat.return_value = 2
     assert next(filter(finds_hang, range(501, 5000))) == 500 + 3 * 500
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("timeout", ["0", "600", "86400"])
+@pytest.mark.parametrize(("cpu_share", "is_announced"), [(0.01, False), (0.1, True)])
+def test_busy_worker_is_announced_before_the_syncer_suspects_a_hang(monkeypatch, timeout, cpu_share, is_announced):
+    beats = [0]
+    monkeypatch.setattr(lifecycle, "beat", lambda _: beats.append(now))
+    monkeypatch.setattr(lifecycle, "last_beat", lambda _: len(beats))
+    monkeypatch.setattr(lifecycle, "read", lambda _: [lifecycle.Event(lifecycle.EventKind.WATCHED, 7, timeout)])
+    monkeypatch.setattr(watchdog, "tree", Mock(descendants=lambda: {7, 8}))
+    monkeypatch.setattr(watchdog, "usage_of", lambda *_, **__: Usage({7: 0, 8: cpu_share * now}))
+    finds_hang = watchdog.Watchdog("").finds_hang
+    silences = []
+    for now in range(3600):
+        finds_hang(now)
+        silences.append(now - beats[-1])
+    assert (max(silences) < HUNG_SECONDS) == is_announced

@@ -37,7 +37,8 @@ class Heartbeat:
         Args:
             timeout_seconds: The time without progress after which the guard kills the learner. With 0, this process
                 does not ask for that.
-            on_progress: Called in a background thread with each heartbeat.
+            on_progress: Called in a background thread with each heartbeat. That includes those of the other ranks on
+                this node, and those that the guard sends for a busy process such as a DataLoader worker.
         """
         probe = _MainThreadProbe() if threading.current_thread() is threading.main_thread() else None
         if probe is not None and lifecycle.VARIABLE in os.environ:
@@ -63,10 +64,15 @@ class Heartbeat:
             lifecycle.report(lifecycle.EventKind.WATCHED, "0")
 
     def _run(self, seconds: float, probe: _MainThreadProbe | None) -> None:
+        events = os.environ.get(lifecycle.VARIABLE, "")
+        last_beat = lifecycle.last_beat(events)
         while not self._stopped.wait(seconds):
-            if self._has_beaten or (probe is not None and probe.has_worked()):
+            has_worked = self._has_beaten or (probe is not None and probe.has_worked())
+            if has_worked:
                 self._has_beaten = False
-                lifecycle.beat()
+                lifecycle.beat(events)
+            previous_beat, last_beat = last_beat, lifecycle.last_beat(events)
+            if has_worked or last_beat != previous_beat:
                 self._on_progress()
 
 

@@ -94,10 +94,10 @@ def _append(path: str, kind: EventKind, detail: str = "") -> None:
         file.write(json.dumps(Event(kind, os.getpid(), detail)).encode() + b"\n")
 
 
-def beat() -> None:
-    """Tell the guard that this process is making progress."""
+def beat(path: str) -> None:
+    """Tell the guard and the ranks that the learner is making progress."""
     with contextlib.suppress(OSError):  # there is no guard
-        os.utime(os.environ.get(VARIABLE, ""))
+        os.utime(path)
 
 
 def last_beat(path: str) -> int:

@@ -11,10 +11,10 @@ HUNG_SECONDS = 300.0
 
 
 class Hangs:
-    """Tracks when the training thread of each learner last showed progress.
+    """Tracks when each learner last showed progress.
 
-    A live connection proves nothing, because background threads keep it open. A learner that evaluates or compiles
-    takes no steps either, but sends ``Alive`` messages.
+    A live connection proves nothing, because background threads keep it open. A learner that evaluates, compiles
+    or waits for a busy DataLoader worker takes no steps either, but sends ``Alive`` messages.
     """
 
     def __init__(self, members: Mapping[int, Member], tape: Tape) -> None:
@@ -24,7 +24,7 @@ class Hangs:
         self._alive_at: dict[int, float] = {}
 
     def record_progress(self, learner_id: int, now: float) -> None:
-        """Record a message that only a working training thread causes."""
+        """Record a message that only a working learner sends."""
         self._alive_at[learner_id] = now
         self.hung.discard(learner_id)
 
