@@ -70,6 +70,10 @@ class RunLostError(LearnerRefusedError):
     exit_code = 78
 
 
+class OtherRankError(DiLoCoError):
+    """This rank cannot continue because another rank of its learner has failed."""
+
+
 class MessageError(DiLoCoError):
     """A peer sent an invalid message."""
 

@@ -12,6 +12,7 @@ from hf_diloco.cli.main import main
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher import local, supervisor
 from hf_diloco.processes.activity import Usage
+from hf_diloco.processes.causes import Cause
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
@@ -29,6 +30,7 @@ class Scripted:
 
     grace_seconds = 1.0
     usage = Usage
+    cause = Cause
 
     def __init__(self, name, log, code, on_stop, lines=()):
         self._lines = lines

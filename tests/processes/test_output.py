@@ -15,6 +15,7 @@ def traceback(error, frame='"train.py", line 1, in main', prefix="", depth=1):
 
 
 LAUNCHER = traceback("ChildFailedError:", '"accelerate/commands/launch.py", line 9, in multi_gpu_launcher')
+SUMMARY = "=====\ntrain.py FAILED\n-----\n" + "[1]:\n  exitcode  : 1\n" * 30 + "=====\n"
 LOST_PEER = traceback("RuntimeError: Connection closed by peer", prefix="[rank0]: ")
 
 
@@ -30,8 +31,9 @@ LOST_PEER = traceback("RuntimeError: Connection closed by peer", prefix="[rank0]
         ("step\n" + LAUNCHER + "  traceback : Signal 9 (SIGKILL) received\n", "step"),
         (traceback("SyncerUnreachableError: x"), "SyncerUnreachableError: x"),
         ("", "(no output)"),
+        ("error: no --lr\n" + SUMMARY, "error: no --lr"),
     ],
-    ids=["bar", "deep", "ranks", "usage", "handled", "lost peer", "killed rank", "outage", "empty"],
+    ids=["bar", "deep", "ranks", "usage", "handled", "lost peer", "killed rank", "outage", "empty", "torchrun"],
 )
 def test_log_tail_ends_with_the_error(tmp_path, text, last_line):
     earlier = traceback("OSError: of an earlier start")

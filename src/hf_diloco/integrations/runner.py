@@ -47,6 +47,9 @@ def run(target: Target) -> None:
         if error.code == NOT_ATTACHABLE:
             lifecycle.report_exit_code(NOT_ATTACHABLE)
         raise
+    except Exception as error:
+        lifecycle.report_failure(error)  # the launcher may kill this rank before its exit handlers have finished
+        raise
 
 
 def _launch_in_process(module: Any) -> None:

@@ -374,6 +374,7 @@ class Supervisor(abc.ABC):
             worker = self._syncers()[index]
             outcome = f"failed: {meaning(code)}" if code else "exited before the run finished"
             lines.append(f"{worker.name} {outcome}. See {worker.process.log}")
+            lines += [f"  {line}" for line in worker.explain_failure()]
         has_failures = bool(result.failed_learners or result.failed_syncers)
         was_stopped = self._num_stop_requests or any(learner.was_stopped for learner in self.learners)
         if self.learners and not status.learners and not has_failures and not was_stopped:
@@ -383,6 +384,7 @@ class Supervisor(abc.ABC):
             )
         for learner_id, code in result.failed_learners.items():
             lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {self.learners[learner_id].process.log}")
+            lines += [f"  {line}" for line in self.learners[learner_id].explain_failure()]
         is_as_requested = result.ok or (self._num_stop_requests > 0 and not has_failures)
         style = "green" if result.ok and not warnings else "yellow" if is_as_requested else "red"
         self.reporter.message("\n".join([*lines, model_line(result)]), style)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.processes.causes import Cause, Relevance, is_on_full_disk, signal_cause
 from hf_diloco.processes.child import KILLED, NODE_LOST, meaning
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogTail
@@ -40,7 +41,10 @@ class Process(Protocol):
         """Return the last lines of output since the most recent start."""
 
     def failure(self) -> Failure:
-        """Return the cause of the last failure, as reported by the command's processes."""
+        """Return the kind of the last failure, as reported by the command's processes."""
+
+    def cause(self) -> Cause:
+        """Return an explanation of the last failure, if the command's processes have reported one."""
 
     def local_saves(self) -> list[str]:
         """Return the paths to which the command has saved local parameters since it was last started."""
@@ -166,7 +170,21 @@ class Worker:
         """Return a message describing how the worker exited."""
         if self._is_clean_stop(self.exit_code):
             return f"{self.name} has stopped."
-        return f"{self.name} exited ({meaning(self.exit_code or 0)})."
+        exited = f"{self.name} exited ({meaning(self.exit_code or 0)})."
+        return " ".join([exited, *self.explain_failure()]) if self.has_failed else exited
+
+    def explain_failure(self) -> list[str]:
+        """Return what is known about the cause of the last failure, in at most two lines."""
+        if self.process.failure().has_hung:
+            summary = "It hung."
+        elif self.process.poll() == KILLED and not self.was_stopped:
+            summary = signal_cause("It", signal.SIGKILL).summary
+        else:
+            summary = self.process.cause().summary
+        lines = [summary] if summary else []
+        if is_on_full_disk(self.process.log):
+            lines.append(f"No space is left on the disk of {self.process.log}, so that log is incomplete.")
+        return lines
 
     def check(self) -> str | None:
         """Poll the process, handling exits and scheduled restarts. Return a message for the user, if any."""
@@ -221,11 +239,15 @@ class Worker:
 
     def _describe(self, tail: LogTail, *, is_final: bool) -> str:
         """Format the end of the log, showing only the error message if the same traceback was already reported."""
+        cause = self.process.cause()
+        if cause.traceback and cause.relevance > Relevance.CONSEQUENCE:
+            tail = dataclasses.replace(tail, lines=cause.traceback.splitlines(), error=cause.summary)
         key = f"{is_final} {tail.error}"  # the final failure shows the full traceback again
         if tail.error is not None and key in self._shown_errors:
             tail = dataclasses.replace(tail, lines=[tail.error])
         self._shown_errors.add(key)
-        return str(tail)
+        explanation = [line for line in self.explain_failure() if line not in tail.lines[-1:]]
+        return "\n".join([str(tail), *explanation])
 
     def _restart(self) -> str:
         self._restart_at = None

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.errors import DiLoCoError, OtherRankError
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
 from hf_diloco.protocol.learner.state import Operation, OperationKind
@@ -304,7 +304,7 @@ class SeveralRanks:
         try:
             yield
         except RuntimeError as error:
-            raise DiLoCoError(
+            raise OtherRankError(
                 f"Another process of this learner exited or timed out ({error}), so rank {self.rank} of {self.size} "
                 "is stopping. Check the logs of the other ranks. Restart this learner to rejoin the run."
             ) from error

@@ -11,7 +11,7 @@ from torch import Tensor
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.errors import OtherRankError
 from hf_diloco.learner.agreement import Control, Plan
 from hf_diloco.learner.constants import adopt_constants
 from hf_diloco.learner.rank import Rank, never
@@ -96,7 +96,7 @@ class Follower(Rank):
 
     def _check(self, control: Control) -> None:
         if control is Control.FAILED:
-            raise DiLoCoError(
+            raise OtherRankError(
                 f"Rank {self._ranks.rank} is stopping because rank 0 of learner {self.learner_id} failed. See the log "
                 "of rank 0 for the cause."
             )

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import sys
 from typing import NoReturn
 
+from hf_diloco.processes import lifecycle
+from hf_diloco.processes.causes import signal_cause
 from hf_diloco.processes.tree import ACCELERATE_LAUNCH
 
 
@@ -41,7 +44,22 @@ def main() -> None:
 
     prepare = launch.prepare_simple_launcher_cmd_env
     launch.prepare_simple_launcher_cmd_env = lambda args: become_script(*prepare(args))
-    launch.main()
+    try:
+        launch.main()
+    except BaseException as error:
+        _report_killed_ranks(error.__context__ if isinstance(error, SystemExit) else error)
+        raise
+
+
+def _report_killed_ranks(error: BaseException | None) -> None:
+    """Report the ranks that died of a signal, other than the SIGTERM with which ``torchrun`` stops the survivors."""
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+
+    if not isinstance(error, ChildFailedError):
+        return
+    for rank, failure in sorted(error.failures.items(), key=lambda item: item[1].timestamp):
+        if failure.exitcode < 0 and failure.exitcode != -signal.SIGTERM:
+            lifecycle.report_cause(lifecycle.EventKind.RANK_KILLED, signal_cause(f"Rank {rank}", -failure.exitcode))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import lifecycle, tree
 from hf_diloco.processes.activity import Usage, usage_of
+from hf_diloco.processes.causes import Cause
 from hf_diloco.processes.guard import WAIT_FOR_WORK
 from hf_diloco.processes.learner_processes import KILLED as KILLED
 from hf_diloco.processes.memory_file import create_memory_file
@@ -138,8 +139,12 @@ class Child:
         return LogTail.read(self.log, self._log_offset)
 
     def failure(self) -> lifecycle.Failure:
-        """Return the cause of the last failure, as reported by the command's processes."""
+        """Return the kind of the last failure, as reported by the command's processes."""
         return lifecycle.find_failure(lifecycle.read(self._events))
+
+    def cause(self) -> Cause:
+        """Return an explanation of the last failure, if the command's processes have reported one."""
+        return lifecycle.find_cause(lifecycle.read(self._events))
 
     def local_saves(self) -> list[str]:
         """Return the paths to which the command has saved local parameters since it was last started."""

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import tree
+from hf_diloco.processes.causes import Cause, Relevance, exception_cause
 
 VARIABLE = "HF_DILOCO_LIFECYCLE_FILE"
 
@@ -54,6 +55,8 @@ class EventKind(enum.IntEnum):
     SAVED_LOCAL = 7  # the script saved its local parameters, not the run's result
     WATCHED = 8  # the rank sends heartbeats, and dumps its stacks on `stack_signal`
     HUNG = 9  # the guard is about to kill the learner for lack of progress
+    RAISED = 10  # describes the exception that is ending the process
+    RANK_KILLED = 11  # describes the signal that ended a rank, which only its launcher knows
 
 
 FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)
@@ -64,7 +67,7 @@ class Event(NamedTuple):
 
     kind: EventKind
     pid: int
-    detail: str = ""  # `Failure.error`, the exit code, the path of the saved parameters, or the hang timeout
+    detail: str = ""  # `Failure.error`, a `Cause`, the exit code, the path of the saved parameters, or the hang timeout
 
 
 class Failure(NamedTuple):
@@ -81,6 +84,25 @@ def report(kind: EventKind, detail: str = "") -> None:
     if path := os.environ.get(VARIABLE):
         watch_exit()
         _append(path, kind, detail)
+
+
+def report_cause(kind: EventKind, cause: Cause) -> None:
+    """Append a `RAISED` or `RANK_KILLED` event."""
+    report(kind, json.dumps(cause))
+
+
+def report_failure(error: BaseException) -> None:
+    """Report the exception that is ending this process."""
+    if not (path := os.environ.get(VARIABLE)):
+        return
+    if not all(map(tree.command_of, _without_exit(read(path)))):
+        report(EventKind.LOST_RANK)
+    elif _is_network_error(error):
+        report(EventKind.DISRUPTED)
+    else:
+        report(EventKind.FAILED, _identify(error))
+    if not isinstance(error, _imported_classes(_CHILD_ERRORS)):
+        report_cause(EventKind.RAISED, exception_cause(error))
 
 
 def report_hang(path: str) -> None:
@@ -174,6 +196,26 @@ def find_failure(events: list[Event]) -> Failure:
     return Failure(first.kind is EventKind.LOST_RANK, first.kind is not EventKind.FAILED, first.detail)
 
 
+def find_cause(events: list[Event]) -> Cause:
+    """Return the earliest of the most relevant explanations that the processes have reported."""
+    ranks = {event.pid for event in events if event.kind in (EventKind.STARTED, EventKind.TRAINING)}
+    has_killed_rank = find_failure([event for event in events if event.pid in ranks]).has_killed_rank
+    causes: list[Cause] = []
+    for event in events:
+        if event.kind is EventKind.TRAINING:  # the script has survived the earlier failures of its helpers
+            causes = [cause for cause in causes if cause.relevance > Relevance.HELPER]
+        elif event.kind is EventKind.RANK_KILLED and has_killed_rank:  # otherwise the launcher killed a survivor
+            causes.append(Cause(*json.loads(event.detail)))
+        elif event.kind is EventKind.RAISED:
+            cause = Cause(*json.loads(event.detail))
+            if event.pid not in ranks:
+                cause = cause._replace(relevance=Relevance.HELPER)
+            elif has_killed_rank:
+                cause = cause._replace(relevance=Relevance.CONSEQUENCE)
+            causes.append(cause)
+    return max(causes, key=lambda cause: cause.relevance, default=Cause())
+
+
 def _without_exit(events: Iterable[Event]) -> list[int]:
     return [pid for pid, kind in last_states(events).items() if kind < EventKind.EXITED]
 
@@ -186,12 +228,8 @@ def _report_exit(pid: int) -> None:
         report_exit_code(code)
     if error is None:
         report(EventKind.EXITED)
-    elif not all(map(tree.command_of, _without_exit(read(os.environ.get(VARIABLE, ""))))):
-        report(EventKind.LOST_RANK)
-    elif _is_network_error(error):
-        report(EventKind.DISRUPTED)
     else:
-        report(EventKind.FAILED, _identify(error))
+        report_failure(error)
 
 
 def _identify(error: BaseException) -> str:

@@ -18,7 +18,8 @@ _RANK = re.compile(r"^\[rank\d+\]: ?")
 _PROGRESS_BAR = re.compile(r"\d+%\|.*\| *\S+/\S+ \[.*\]\s*$")
 _LAUNCHER_FRAME = re.compile(r"accelerate/commands/launch\.py.*, in \w+_launcher$")
 _LAUNCHER_LOG = re.compile(r"^[EW]\d{4} .*torch/distributed/elastic/")
-_LOST_PEER = re.compile(r"connect|time[d ]*out|NCCL", re.IGNORECASE)  # only selects the traceback to show
+_LAUNCHER_SUMMARY = re.compile(r"^=+\n[^\n]* FAILED\n.*?^=+$", re.MULTILINE | re.DOTALL)
+LOST_PEER = re.compile(r"connect|time[d ]*out|NCCL", re.IGNORECASE)  # only selects the traceback to show
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class LogTail:
                 text = file.read().decode("utf-8", errors="replace")
         except OSError as error:
             return cls(log, [f"(cannot read the log: {error})"], None)
+        text = _LAUNCHER_SUMMARY.sub("", text)
         before, *tracebacks = (_visible_lines(part) for part in text.split(_TRACEBACK))
         # `accelerate launch` adds its own traceback, which only says that the script failed.
         tracebacks = [lines for lines in tracebacks if lines and not any(map(_LAUNCHER_FRAME.search, lines))]
@@ -104,5 +106,5 @@ def _exception(traceback: list[str]) -> str:
 
 def _root_cause(tracebacks: list[list[str]], *, has_ranks: bool) -> list[str]:
     """Return the last traceback, ignoring the connection errors that a failed rank causes in other ranks."""
-    own = [lines for lines in tracebacks if not _LOST_PEER.search(_exception(lines))]
+    own = [lines for lines in tracebacks if not LOST_PEER.search(_exception(lines))]
     return own[-1] if own and has_ranks else tracebacks[-1]

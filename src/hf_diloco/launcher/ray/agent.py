@@ -17,6 +17,7 @@ from hf_diloco.launcher.commands import Launcher, clean_environment, read_accele
 from hf_diloco.launcher.learner import start_learner
 from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import LearnerSpec
+from hf_diloco.processes.causes import Cause
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogFollower
@@ -109,8 +110,8 @@ class Agent:
             self._name, command, self._log, environment, grace_seconds=self._grace_seconds, waits_for_work=True
         )
 
-    def poll(self, request: Request) -> tuple[int | None, bytes, Failure, list[str]]:
-        """Stop or kill the process if requested, and return `(exit_code, new_output, failure, local_saves)`."""
+    def poll(self, request: Request) -> tuple[int | None, bytes, Failure, Cause, list[str]]:
+        """Stop or kill the process if requested, and return `(exit_code, new_output, failure, cause, local_saves)`."""
         assert self._child is not None
         if request >= Request.STOP:
             self._child.stop()
@@ -119,7 +120,8 @@ class Agent:
         code = self._child.poll()
         if code is not None:
             self._child.kill()
-        return code, self._output.read(), self._child.failure() if code else Failure(), self._child.local_saves()
+        failure, cause = (self._child.failure(), self._child.cause()) if code else (Failure(), Cause())
+        return code, self._output.read(), failure, cause, self._child.local_saves()
 
 
 def _path_of(descriptor: int) -> Path:

@@ -13,6 +13,7 @@ import ray
 
 from hf_diloco.launcher.ray.agent import Agent, Endpoint, Request
 from hf_diloco.launcher.ray.placement import Placement
+from hf_diloco.processes.causes import Cause
 from hf_diloco.processes.child import KILLED, NODE_LOST
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogTail, size_of
@@ -70,6 +71,7 @@ class RayProcess:
         """Start the command as soon as Ray has resources for it."""
         self._exit_code = None
         self._failure = Failure()
+        self._cause = Cause()
         self._local_saves: dict[str, None] = {}
         self._log_offset = size_of(self.log)
         self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
@@ -84,8 +86,12 @@ class RayProcess:
         return LogTail.read(self.log, self._log_offset)
 
     def failure(self) -> Failure:
-        """Return the cause of the last failure, as reported by the command's processes."""
+        """Return the kind of the last failure, as reported by the command's processes."""
         return self._failure
+
+    def cause(self) -> Cause:
+        """Return an explanation of the last failure, if the command's processes have reported one."""
+        return self._cause
 
     def local_saves(self) -> list[str]:
         """Return the paths to which the command has saved local parameters since it was last started."""
@@ -160,10 +166,11 @@ class RayProcess:
             request = Request.KILL if failure else self._request  # the other ranks would hang in a collective
             for agent, call in [(agent, agent.poll.remote(request)) for agent in running]:
                 try:
-                    code, output, cause, saves = self._get(call, self._abandoned.is_set)
+                    code, output, kind, cause, saves = self._get(call, self._abandoned.is_set)
                     self._local_saves |= dict.fromkeys(saves)
                     if request != Request.KILL:
-                        self._failure = max(self._failure, cause)
+                        self._failure = max(self._failure, kind)
+                    self._cause = max(self._cause, cause)
                 except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
                     code = NODE_LOST
                     output = f"\n{error}\n".encode()
