@@ -33,7 +33,7 @@ from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.simulate.plan import Needs
 
@@ -132,7 +132,7 @@ def main() -> None:
         token_file = Path(directory, "token")
         token_file.touch(mode=0o600)
         token_file.write_text(secrets.token_hex(16))
-        links = RpcSyncerLinks("127.0.0.1", 0, token_file.read_text(), link_timeout_seconds=60)
+        links = NetworkSyncerLinks("127.0.0.1", 0, token_file.read_text(), link_timeout_seconds=60, transport="rpc")
         stack.callback(links.close)
         links.open()
         syncer = ZeroSyncer(SyncerConfig(), links)

@@ -34,7 +34,7 @@ from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.algorithm.codec import digest, encoded_size
 from hf_diloco.learner.leader import Leader
 from hf_diloco.links.base import Received, SyncerLinks
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.ending import SaveFinal
@@ -159,7 +159,7 @@ def main() -> None:
         token_file = Path(path, "token")
         token_file.touch(mode=0o600)
         token_file.write_text(secrets.token_hex(16))
-        links = RpcSyncerLinks("127.0.0.1", 0, token_file.read_text(), link_timeout_seconds=60)
+        links = NetworkSyncerLinks("127.0.0.1", 0, token_file.read_text(), link_timeout_seconds=60, transport="rpc")
         with contextlib.closing(links):
             links.open()
             syncer = ZeroSyncer(SyncerConfig(wire_format=options.wire_format), links)

@@ -204,10 +204,7 @@ def run_learner(options: argparse.Namespace) -> None:
         work = partial(learner_steps, train=train, control=start_control(train))
     before = memory_bytes()
     arguments = (NEAR, int(port), token, 0, "benchmark")
-    if transport == "rpc":
-        link = learner_end.RpcLearnerLink(*arguments)
-    else:
-        link = learner_end.NetworkLearnerLink(*arguments, transport=transport)
+    link = learner_end.NetworkLearnerLink(*arguments, transport=transport)
     with contextlib.closing(link):
         link.open()
         wait_for(link, LinkUp)
@@ -222,10 +219,7 @@ def run_syncer(transport: str, namespace: str, certificate: Path, options: argpa
     token = write_token("benchmark", certificate.read_text())
     payload = torch.ones(options.megabytes * 10**6, dtype=torch.uint8)
     memory = memory_bytes()
-    if transport == "rpc":
-        links = syncer_end.RpcSyncerLinks(NEAR, 0, token, certificate=certificate)
-    else:
-        links = syncer_end.NetworkSyncerLinks(NEAR, 0, token, certificate=certificate, transport=transport)
+    links = syncer_end.NetworkSyncerLinks(NEAR, 0, token, certificate=certificate, transport=transport)
     with contextlib.closing(links):
         links.open()
         learner = start_learner(namespace, transport, links.address.rpartition(":")[2], token)

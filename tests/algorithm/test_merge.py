@@ -6,15 +6,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hf_diloco.algorithm.codec import slabs
-from hf_diloco.algorithm.merge import (
-    MergeAccumulator,
-    pseudogradient,
-    radial_directional_average,
-    token_weight,
-    weighted_average,
-)
+from hf_diloco.algorithm.codec import Encoded, slabs
+from hf_diloco.algorithm.merge import MergeAccumulator
+from hf_diloco.algorithm.weighting import token_weight
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.kernels import recorded_arithmetic
 
 pytestmark = pytest.mark.fast
 
@@ -25,6 +21,24 @@ WEIGHTS = st.lists(st.floats(1e-3, 1e12), min_size=1, max_size=6)
 def updates(seed, num_updates, shape=(5, 7)):
     generator = torch.Generator().manual_seed(seed)
     return [torch.randn(shape, generator=generator) * 10.0 ** (index % 3) for index in range(num_updates)]
+
+
+def merged_by(rule, tensors, weights):
+    """Merge as a run does, and check that PyTorch and the kernels agree."""
+    (fragment,) = FragmentLayout.build({"weight": tensors[0].shape}, 1).fragments
+    results = []
+    for name in ("tensor", "fused-1"):
+        accumulator = recorded_arithmetic(name).new_accumulator(fragment, rule, None)
+        for tensor, weight in zip(tensors, weights, strict=True):
+            accumulator.add(Encoded.of_fp32(tensor.flatten()), weight)
+        results.append(accumulator.result().view_as(tensors[0]))
+    largest = max(float(tensor.abs().max()) for tensor in tensors)
+    torch.testing.assert_close(*results, rtol=0, atol=1e-4 * largest)
+    return results[0]
+
+
+radial_directional_average = partial(merged_by, "rda")
+weighted_average = partial(merged_by, "average")
 
 
 def reference_rda(tensors, weights):
@@ -122,11 +136,10 @@ def test_update_with_zero_weight_is_ignored():
     assert torch.equal(radial_directional_average(tensors, [0.0, 1.0, 2.0]), expected)
 
 
-def test_averages_support_other_dtypes_and_scalars():
-    assert weighted_average([torch.tensor(1.0, dtype=torch.bfloat16)], [2.0]).dtype == torch.float32
-    wide = radial_directional_average([torch.tensor([3.0, 4.0], dtype=torch.float64)] * 2, [1.0, 1.0])
-    assert wide.dtype == torch.float64
-    assert radial_directional_average([torch.tensor(2.0), torch.tensor(4.0)], [1.0, 1.0]) == pytest.approx(3.0)
+def test_scalar_parameters_are_merged():
+    scalars = [torch.tensor(2.0), torch.tensor(-6.0)]
+    assert weighted_average(scalars, [7.0, 1.0]) == pytest.approx(1.0)
+    assert radial_directional_average(scalars, [7.0, 1.0]) == pytest.approx(2.5)
 
 
 def test_inputs_are_not_changed():
@@ -135,33 +148,6 @@ def test_inputs_are_not_changed():
     radial_directional_average(tensors, [1.0, 2.0, 3.0])[0] = 7.0
     weighted_average(tensors[:1], [1.0])[0] = 7.0
     assert all(torch.equal(now, then) for now, then in zip(tensors, before, strict=True))
-
-
-@pytest.mark.parametrize("average", [weighted_average, radial_directional_average])
-@pytest.mark.parametrize(
-    ("tensors", "weights", "message"),
-    [
-        ([torch.ones(2)], [1.0, 2.0], "1 tensors, but 2 weights"),
-        ([], [], "nothing to merge: the weights sum to zero"),
-        ([torch.ones(2)] * 2, [0.0, 0.0], "nothing to merge: the weights sum to zero"),
-        ([torch.ones(2)] * 2, [2.0, -1.0], "a weight must be finite and not negative, got -1.0"),
-        ([torch.ones(2)], [math.nan], "a weight must be finite and not negative, got nan"),
-        ([torch.ones(2), torch.ones(2, 1)], [1.0, 1.0], r"shape \(2,\) and \(2, 1\) cannot be merged"),
-        ([torch.tensor([1.0, math.nan])], [1.0], "NaN or infinity"),
-        ([torch.tensor([1.0, -math.inf])], [1.0], "NaN or infinity"),
-    ],
-)
-def test_invalid_arguments_raise(average, tensors, weights, message):
-    with pytest.raises(ValueError, match=message):
-        average(tensors, weights)
-
-
-def test_pseudogradient_is_global_minus_local():
-    assert torch.equal(pseudogradient(torch.tensor([3.0, 1.0]), torch.tensor([1.0, 2.0])), torch.tensor([2.0, -1.0]))
-    low = pseudogradient(torch.tensor(1.0 + 2**-20), torch.tensor(1.0, dtype=torch.bfloat16))
-    assert low == 2**-20  # computed in fp32
-    with pytest.raises(ValueError, match=r"global value of shape \(2,\), local value of shape \(1,\)"):
-        pseudogradient(torch.ones(2), torch.ones(1))
 
 
 def test_token_weight_is_squared_tokens_over_steps():

@@ -29,7 +29,7 @@ def test_kernel_selection_depends_on_mode_and_size(monkeypatch, mode, size, name
     assert arithmetic_for("syncer", size).name == name
 
 
-def test_replay_uses_the_recorded_implementation(monkeypatch):
+def test_recorded_names_are_resolved_in_any_mode(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_KERNELS", "never")
     assert [recorded_arithmetic(name).name for name in ("tensor", "fused-1")] == ["tensor", "fused-1"]
     with pytest.raises(UnsupportedError, match="unknown arithmetic 'fused-99'"):

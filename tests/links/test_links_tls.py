@@ -25,10 +25,10 @@ from recorder import Recorder
 
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.base import LinkUp, Received
-from hf_diloco.links.learner_end import RpcLearnerLink
+from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port import handshake, tls
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
 pytestmark = pytest.mark.distributed
 
@@ -44,7 +44,7 @@ def network() -> Iterator[Network]:
 
 
 @pytest.fixture
-def secured(tmp_path: Path) -> Iterator[tuple[RpcSyncerLinks, str]]:
+def secured(tmp_path: Path) -> Iterator[tuple[NetworkSyncerLinks, str]]:
     syncer, token = syncer_with_tls(tmp_path, TIMEOUT)
     syncer.open()
     yield syncer, token
@@ -66,7 +66,7 @@ def _connect_remotely(network: Network, port: int, token: str) -> tuple[Exceptio
     return result[0] if result else None, time.monotonic() - began
 
 
-def test_remote_learner_needs_valid_credentials(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+def test_remote_learner_needs_valid_credentials(secured: tuple[NetworkSyncerLinks, str], network: Network) -> None:
     syncer, token = secured
     other = write_token(TOKEN, make_certificate())
     port = port_of(syncer)
@@ -82,7 +82,7 @@ def test_remote_learner_needs_valid_credentials(secured: tuple[RpcSyncerLinks, s
         assert seconds < REFUSED_SECONDS
 
 
-def test_old_tls_versions_and_unauthenticated_clients_are_rejected(secured: tuple[RpcSyncerLinks, str]) -> None:
+def test_old_tls_versions_and_unauthenticated_clients_are_rejected(secured: tuple[NetworkSyncerLinks, str]) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -97,7 +97,7 @@ def test_old_tls_versions_and_unauthenticated_clients_are_rejected(secured: tupl
 
 
 def test_mismatched_tls_setting_is_reported(tmp_path: Path, network: Network) -> None:
-    syncer = RpcSyncerLinks("0.0.0.0", 0, TOKEN, link_timeout_seconds=TIMEOUT)
+    syncer = NetworkSyncerLinks("0.0.0.0", 0, TOKEN, link_timeout_seconds=TIMEOUT, transport="rpc")
     syncer.open()
     try:
         assert _connect_remotely(network, port_of(syncer), TOKEN)[0] is None
@@ -108,7 +108,7 @@ def test_mismatched_tls_setting_is_reported(tmp_path: Path, network: Network) ->
         syncer.close()
 
 
-def test_all_traffic_is_encrypted(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+def test_all_traffic_is_encrypted(secured: tuple[NetworkSyncerLinks, str], network: Network) -> None:
     syncer, token = secured
     word, payload = bytes(payload_of(32).tolist()), payload_of(32).repeat(1 << 18)
     recorder = Recorder(network.address, (network.address, port_of(syncer)), word)
@@ -135,11 +135,11 @@ def test_all_traffic_is_encrypted(secured: tuple[RpcSyncerLinks, str], network: 
         recorder.close()
 
 
-def test_tunneled_learner_switches_to_tls(secured: tuple[RpcSyncerLinks, str], network: Network) -> None:
+def test_tunneled_learner_switches_to_tls(secured: tuple[NetworkSyncerLinks, str], network: Network) -> None:
     """With a tunnel, the learner connects to a loopback address while the syncer sees a remote address."""
     syncer, token = secured
     recorder = Recorder("127.0.0.1", (network.address, port_of(syncer)), TOKEN.encode())
-    link = RpcLearnerLink("127.0.0.1", recorder.port, token, 0, "a")
+    link = NetworkLearnerLink("127.0.0.1", recorder.port, token, 0, "a", transport="rpc")
     try:
         link.open()
         until(link, LinkUp)

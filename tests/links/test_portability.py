@@ -14,10 +14,10 @@ import pytest
 from links_world import TOKEN, port_of
 
 import hf_diloco
+from hf_diloco.legacy.links import RpcSyncerLinks
 from hf_diloco.links.host import helper
 from hf_diloco.links.loopback_check import check_transfer
 from hf_diloco.links.port.handshake import LINK_PROTOCOL
-from hf_diloco.links.syncer_end import RpcSyncerLinks
 
 pytestmark = pytest.mark.distributed
 

@@ -31,10 +31,10 @@ from links_world import (
 
 from hf_diloco.errors import AuthenticationError
 from hf_diloco.links.base import LinkDown, Received
-from hf_diloco.links.learner_end import RpcLearnerLink
+from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.token import Token
-from hf_diloco.links.syncer_end import RpcSyncerLinks
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
 pytestmark = pytest.mark.distributed
 
@@ -46,7 +46,7 @@ MAX_GROWTH = 300 << 20  # bytes, including the buffers of the traffic
 class Traffic:
     """A link that echoes payloads continuously."""
 
-    def __init__(self, syncer: RpcSyncerLinks, link: RpcLearnerLink) -> None:
+    def __init__(self, syncer: NetworkSyncerLinks, link: NetworkLearnerLink) -> None:
         self.syncer, self.link = syncer, link
         self.num_trips, self.num_downs, self.num_killed = 0, 0, 0  # num_killed counts kills by the test itself
         self.torn: list[object] = []
@@ -91,9 +91,9 @@ class Traffic:
 
 @pytest.fixture
 def traffic() -> Iterator[Traffic]:
-    syncer = RpcSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT)
+    syncer = NetworkSyncerLinks("127.0.0.1", 0, TOKEN, link_timeout_seconds=TIMEOUT, transport="rpc")
     syncer.open()
-    link = RpcLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a")
+    link = NetworkLearnerLink("127.0.0.1", port_of(syncer), TOKEN, 0, "a", transport="rpc")
     link.open()
     traffic = Traffic(syncer, link)
     try:
@@ -288,7 +288,7 @@ def test_wrong_token_is_reported_on_both_sides(tmp_path: Path) -> None:
             r"(?m)^\d{4}-\d\d-\d\d [\d:,]+ WARNING \[listener\] Rejected a learner at 127\.0\.0\.1:\d+: wrong token"
         )
         wait_until(lambda: re.search(warning, syncer.log.read_text()) is not None, "the warning", REFUSED_SECONDS)
-        link = RpcLearnerLink("127.0.0.1", port, wrong.secret, 1, "a")
+        link = NetworkLearnerLink("127.0.0.1", port, wrong.secret, 1, "a", transport="rpc")
         link.open()
         down = until(link, LinkDown)
         link.close()

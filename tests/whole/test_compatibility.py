@@ -7,16 +7,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
-import torch
 from in_process_world import World
 from released_interface import commands, parameters, variables
 from stored_runs import FIXTURES, RELEASES, unpack
 
 import hf_diloco
 from hf_diloco._deprecated import MOVED_MODULES, MOVED_NAMES
-from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.chaos.faults import Fault, choose
-from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.monitoring.metrics import METRICS, numbers
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
@@ -148,14 +145,6 @@ def test_prometheus_metrics_are_backward_compatible(tmp_path):
     }
     assert released <= numbers(status).keys()
     assert {"eval_loss", "eval_every", "learners_needed", "learners_here", "starts_in_seconds"} <= METRICS.keys()
-
-
-def test_tensors_marked_as_averaged_skip_rda():
-    (fragment,) = FragmentLayout.build({"a": (2,), "b": (2,)}, 1, averaged=["a"]).fragments
-    accumulator = MergeAccumulator(fragment, "rda")
-    accumulator.add(torch.tensor([7.0, 0.0, 7.0, 0.0]), 3.0)
-    accumulator.add(torch.tensor([0.0, 7.0, 0.0, 7.0]), 4.0)
-    assert accumulator.result().tolist() == pytest.approx([3.0, 4.0, 4.2, 5.6])
 
 
 def test_renamed_attributes_and_arguments_still_work():

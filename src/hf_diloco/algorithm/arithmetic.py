@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.algorithm import codec
+from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, Slabs, slabs
 from hf_diloco.algorithm.merge import MergeAccumulator, row_norms
 from hf_diloco.algorithm.outer import OuterOptimizer
@@ -89,12 +90,3 @@ class Arithmetic:
             codec.encode_slab(torch.sub(true, known, out=scratch[: len(known)]), wire_format, encoded)
             known.add_(codec.decode_slab(encoded, wire_format, scratch[: len(known)]))
         return difference, codec.digest(published)
-
-
-def write_correction(value: Tensor, anchor: Tensor, own: Encoded | None, out: Tensor) -> None:
-    """Write the global change without the learner's own contribution (``value - anchor + own``) to ``out``."""
-    if own is None:
-        torch.sub(value, anchor, out=out)
-        return
-    for part, new, old, update in zip(slabs(out), slabs(value), slabs(anchor), own(), strict=True):
-        torch.sub(new, old, out=part).add_(update)

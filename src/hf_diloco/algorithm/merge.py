@@ -1,4 +1,4 @@
-"""Merges the learners' pseudogradients of one fragment, with token weights and radial-directional averaging (RDA).
+"""Merges the learners' pseudogradients of one fragment, by radial-directional averaging (RDA).
 
 From Decoupled DiLoCo (arXiv 2604.21428), with φ(x) = x / ‖x‖ and φ(0) = 0:
 
@@ -23,7 +23,7 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import Slabs, slabs
-from hf_diloco.core.fragments import Fragment, FragmentLayout
+from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.settings import MERGE_RULES
 
 # One number per row. NumPy rounds them as torch does, with a fraction of the overhead per operation.
@@ -34,52 +34,6 @@ Operation = Literal["set", "add", "lerp"]
 # A mean direction with a smaller norm is only the rounding error of unit vectors that cancel (6e-8 each in fp32).
 _CANCELLED = 1e-5
 _CHUNK = 256  # values per fp32 sum of squares
-
-
-def pseudogradient(global_value: Tensor, local_value: Tensor) -> Tensor:
-    """Return ``global_value - local_value`` in fp32, the paper's Δ. Raises ``ValueError`` if the shapes differ."""
-    if global_value.shape != local_value.shape:
-        raise ValueError(
-            f"global value of shape {tuple(global_value.shape)}, local value of shape {tuple(local_value.shape)}"
-        )
-    return global_value.to(torch.float32) - local_value.to(torch.float32)
-
-
-def token_weight(tokens: int, steps: int) -> float:
-    """Return the paper's weight, tokens² / steps, or 0 if ``steps`` is 0. Negative inputs raise ``ValueError``."""
-    if tokens < 0 or steps < 0:
-        raise ValueError(f"tokens and steps must not be negative, got tokens={tokens}, steps={steps}")
-    return tokens * tokens / steps if steps else 0.0
-
-
-def update_weight(tokens: int, steps: int, *, is_diverged: bool) -> float:
-    """Return an update's weight within its round, such that every token counts alike.
-
-    Adam divides the gradient by its noise, which already favors a batch by the square root of its size. The weight
-    supplies the other square root. The update of a diverged learner is a whole model, and counts by its tokens.
-    """
-    return float(tokens) if is_diverged else steps * math.sqrt(tokens / steps)
-
-
-def weighted_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Return Σ w_m Δ_m / Σ w_m. See :func:`radial_directional_average` for the arguments and errors."""
-    return _merge(tensors, weights, directional=False)
-
-
-def radial_directional_average(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Return the row-wise RDA of the tensors. Unlike a plain average, it does not shrink when their directions differ.
-
-    Args:
-        tensors: One tensor per learner, all of the same shape.
-        weights: One weight per tensor. The weights need not sum to 1.
-
-    Returns:
-        A new fp32 tensor of the same shape (fp64 for fp64 inputs). Rows whose directions cancel out are zero.
-
-    Raises:
-        ValueError: Lengths or shapes differ, a weight is negative, all weights are zero, or an input is not finite.
-    """
-    return _merge(tensors, weights, directional=True)
 
 
 @renamed(room="buffer")
@@ -113,7 +67,7 @@ class MergeAccumulator:
 
         Args:
             update: The fragment's pseudogradient. No reference to it is kept.
-            weight: See :func:`update_weight`.
+            weight: See :mod:`~hf_diloco.algorithm.weighting`.
             norms: The update's :func:`row_norms`, if already known.
             in_place: Whether ``update`` may be overwritten, which is faster and gives an identical result.
 
@@ -141,7 +95,8 @@ class MergeAccumulator:
         Raises:
             ValueError: No update had a positive weight.
         """
-        _check_total(self.total_weight)
+        if self.total_weight <= 0.0:
+            raise ValueError("nothing to merge: the weights sum to zero")
         if self._mean.is_of_directions:
             lengths = self._pooled(self._sum_norms(), self.total_weight / self._mean.first_weight)
             self._scale_sum(self._mean.factors(lengths, self.total_weight))
@@ -304,29 +259,9 @@ class _Mean:
         return np.where(has_cancelled, 0.0, self._norms / lengths)
 
 
-def _merge(tensors: Sequence[Tensor], weights: Sequence[float], *, directional: bool) -> Tensor:
-    if len(tensors) != len(weights):
-        raise ValueError(f"{len(tensors)} tensors, but {len(weights)} weights")
-    _check_total(sum(weights))
-    shape = tensors[0].shape
-    (fragment,) = FragmentLayout.build({"tensor": shape}, 1).fragments
-    buffer = torch.empty(shape.numel(), dtype=torch.promote_types(tensors[0].dtype, torch.float32))
-    accumulator = MergeAccumulator(fragment, "rda" if directional else "average", buffer)
-    for tensor, weight in zip(tensors, weights, strict=True):
-        if tensor.shape != shape:
-            raise ValueError(f"tensors of shape {tuple(shape)} and {tuple(tensor.shape)} cannot be merged")
-        accumulator.add(partial(slabs, tensor.detach().reshape(-1).to(buffer.dtype)), weight)
-    return accumulator.result().reshape(shape)
-
-
 def _check_weight(weight: float) -> None:
     if not (math.isfinite(weight) and weight >= 0.0):
         raise ValueError(f"a weight must be finite and not negative, got {weight}")
-
-
-def _check_total(total_weight: float) -> None:
-    if total_weight <= 0.0:
-        raise ValueError("nothing to merge: the weights sum to zero")
 
 
 def fits_fp32(factors: PerRow) -> NDArray[np.bool_]:

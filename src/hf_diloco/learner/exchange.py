@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.algorithm.arithmetic import exact_denormals, write_correction
+from hf_diloco.algorithm.arithmetic import exact_denormals
+from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import BufferRecycler

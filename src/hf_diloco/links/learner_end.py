@@ -9,9 +9,11 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import choose_transport
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
@@ -228,8 +230,5 @@ class NetworkLearnerLink:
                 raise LearnerRefusedError(ending.reason)
 
 
-class RpcLearnerLink(NetworkLearnerLink):
-    """A `NetworkLearnerLink` that always uses RPC."""
-
-    def __init__(self, host: str, port: int, token: str, learner_id: int, incarnation: str) -> None:
-        super().__init__(host, port, token, learner_id, incarnation, transport="rpc")
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

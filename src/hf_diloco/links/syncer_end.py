@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import choose_transport
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.base import LinkEvent
@@ -145,25 +147,5 @@ class NetworkSyncerLinks:
         self._peers.inbox.clear()
 
 
-class RpcSyncerLinks(NetworkSyncerLinks):
-    """A `NetworkSyncerLinks` variant that requires RPC."""
-
-    def __init__(
-        self,
-        listen_host: str,
-        listen_port: int,
-        token: str,
-        *,
-        certificate: Path | None = None,
-        status: Path | None = None,
-        link_timeout_seconds: float = 10.0,
-    ) -> None:
-        super().__init__(
-            listen_host,
-            listen_port,
-            token,
-            certificate=certificate,
-            status=status,
-            link_timeout_seconds=link_timeout_seconds,
-            transport="rpc",
-        )
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
+from hf_diloco.algorithm.arrival import overwrite_
 from hf_diloco.core.device_copies import has_streams, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
@@ -159,7 +160,7 @@ class ModelParameters:
         """Set the weights to ``local_mix * weights + (1 - local_mix) * value``."""
         with torch.no_grad():
             for live, part in self._changing(fragment, value):
-                live.copy_(part.lerp(live.to(part.dtype), local_mix) if local_mix else part)
+                overwrite_(live, part, local_mix)
 
     def reset_(self, fragment: Fragment, value: Tensor) -> None:
         """Set the weights, and the optimizer's copies of them, to ``value``."""

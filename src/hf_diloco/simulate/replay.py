@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
-from hf_diloco.algorithm.merge import token_weight, update_weight
+from hf_diloco.algorithm.weighting import token_weight, update_weight
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError

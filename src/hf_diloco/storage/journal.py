@@ -85,7 +85,7 @@ class Journal:
 
     def read(self, place: Place, num_bytes: int) -> Tensor | None:
         """Read a parameter difference from the journal. Return ``None`` if its file was deleted."""
-        return _read(self._directory, place, num_bytes)
+        return read_entry(self._directory, place, num_bytes)
 
     def close(self) -> None:
         """Wait for background writes."""
@@ -160,7 +160,7 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
         if index in state.remote:
             state.note_merge(index, result)
             continue
-        read = partial(_read, directory, entry.place, entry.num_bytes)
+        read = partial(read_entry, directory, entry.place, entry.num_bytes)
         difference = read()
         if difference is None or not state.replay(index, difference, result.version, result.digest, result.merged):
             torn.add(index)
@@ -168,12 +168,8 @@ def replay_journal(directory: Path, state: GlobalState, entries: Iterable[Journa
             state.offload_difference(index, read)
 
 
-def read_difference(directory: Path, line: events.Round) -> Tensor | None:
-    """Read a merge's parameter difference from the journal. Return ``None`` if it is missing or truncated."""
-    return _read(directory, line.journal, line.bytes_published)
-
-
-def _read(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None:
+def read_entry(directory: Path, place: Place | None, num_bytes: int) -> Tensor | None:
+    """Read a parameter difference from the journal. Return ``None`` if it is missing or truncated."""
     if place is None or num_bytes <= 0:
         return None
     name, first_byte = place

@@ -3,17 +3,16 @@
 Learners that are in touch apply each other's progress, so their updates are increments of one model. The outer step
 takes its coefficients from all working learners, and a round that holds only some of them takes a part of that step.
 
-A learner that has trained for long without a global update has *diverged*: it has learned by itself much of what the
-others have learned, and adding both would overshoot. It keeps its parameters (see local_fragment.py), and the global
-model moves toward them by the learner's share of the tokens since the two parted.
+This module measures the work. The equations are in algorithm/weighting.py and algorithm/divergence.py.
 """
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections.abc import Mapping, Sequence
 
+from hf_diloco.algorithm.divergence import share_of_diverged
+from hf_diloco.algorithm.weighting import share_of_step, step_scale
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Update, Version
 from hf_diloco.protocol.syncer.members import Member, Members
@@ -40,10 +39,8 @@ class WorkShares:
         if not increments:
             return Shares(len(updates), 0.0, diverged_share)
         rates = self._token_rates(updates, now)
-        share = _share_of_step(increments, rates)
-        # RDA keeps the length of one update. Parts that are mostly independent add up to it by their squares.
-        step_scale = share if self._config.merge == "average" else math.sqrt(share)
-        return Shares(len(rates), step_scale * (1 - diverged_share), diverged_share)
+        scale = step_scale(share_of_step(increments, rates), self._config.merge)
+        return Shares(len(rates), scale * (1 - diverged_share), diverged_share)
 
     def _token_rates(self, updates: Mapping[int, Update], now: float) -> dict[int, float]:
         """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
@@ -66,8 +63,8 @@ class WorkShares:
         if not diverged:
             return 0.0
         missed = max(self._tokens_missed(self._members[learner_id], update) for learner_id, update in diverged.items())
-        total = missed + sum(update.tokens for update in updates.values())
-        return sum(update.tokens for update in diverged.values()) / total
+        total = sum(update.tokens for update in updates.values())
+        return share_of_diverged(sum(update.tokens for update in diverged.values()), total, missed)
 
     def _tokens_missed(self, member: Member, update: Update) -> float:
         """Return the number of tokens that were merged into a fragment since a learner diverged from it."""
@@ -80,15 +77,3 @@ class WorkShares:
         # If all of them have left, one must still have trained those steps.
         num_others = sum(not other.left for other in others) or min(len(others), 1)
         return counted + num_uncounted_steps * num_others * update.tokens / update.steps
-
-
-def _share_of_step(increments: Mapping[int, Update], rates: Mapping[int, float]) -> float:
-    """Return the part of an outer step that these updates have earned, given every working learner's token rate.
-
-    Each inner step earns its learner's share of the total rate. The merged update is about as long as their mean
-    by tokens, in which a late one would otherwise count twice: by its length and by its weight.
-    """
-    earned_steps = math.fsum(rates[learner_id] * update.steps for learner_id, update in increments.items())
-    num_tokens = sum(update.tokens for update in increments.values())
-    mean_steps = sum(update.tokens * update.steps for update in increments.values()) / num_tokens
-    return min(earned_steps / (math.fsum(rates.values()) * mean_steps), 1.0)

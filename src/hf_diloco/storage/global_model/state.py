@@ -11,9 +11,12 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.algorithm.arithmetic import Arithmetic
-from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size, slabs
-from hf_diloco.algorithm.merge import MergeAccumulator, token_weight, update_weight
+from hf_diloco.algorithm.arrival import rebased
+from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size
+from hf_diloco.algorithm.divergence import average_in_
+from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.algorithm.weighting import token_weight, update_weight
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
@@ -35,7 +38,7 @@ class SavedFragment:
     version: Version
     digest: str  # of the published value
     merged: Mapping[int, str]  # ID of each learner's last merged update
-    tensors: Mapping[str, Tensor]  # flat fp32: value, published and optionally momentum
+    tensors: Mapping[str, Tensor]  # value and published (flat fp32), and the outer optimizer's state, such as momentum
 
 
 def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -170,10 +173,7 @@ class GlobalState:
         previous = self._previous[fragment_index]
         if self._config.on_arrival == "carry" or not stale_anchor or previous is None:
             return shipped
-        return lambda: (
-            difference + new - old
-            for difference, new, old in zip(shipped(), slabs(published), slabs(previous), strict=True)
-        )
+        return rebased(shipped, previous, published)
 
     def merge(
         self,
@@ -199,9 +199,9 @@ class GlobalState:
         if merged is None:
             assert diverged is not None
             merged, scale = diverged, diverged_share
-            outer = OuterOptimizer({"value": value}, lr=1.0, momentum=0.0)
+            outer = OuterOptimizer({"value": value}, lr=1.0, momentum=0.0)  # `average_in_` as an outer step
         elif diverged is not None:
-            value.sub_(diverged.mul_(diverged_share))
+            average_in_(value, diverged, diverged_share)
         published = self.published[fragment_index]
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
@@ -259,8 +259,9 @@ class GlobalState:
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
         """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""
         tensors = {"value": self.values[fragment_index], "published": self.published[fragment_index]}
-        momentum = self._outer[fragment_index].state_dict().get("value")
-        return tensors if momentum is None else {**tensors, "momentum": momentum}
+        for name, tensor in self._outer[fragment_index].state_dict().items():
+            tensors["momentum" if name == "value" else name] = tensor
+        return tensors
 
     def save_fragment(self, fragment_index: int) -> SavedFragment:
         """Return a consistent copy of one fragment."""
@@ -275,8 +276,10 @@ class GlobalState:
         self.differences[fragment_index].clear()
         self.values[fragment_index].copy_(saved.tensors["value"])
         self.published[fragment_index].copy_(saved.tensors["published"])
-        momentum = saved.tensors.get("momentum")
-        self._outer[fragment_index].load_state_dict({} if momentum is None else {"value": momentum})
+        outer_state = {name: tensor for name, tensor in saved.tensors.items() if name not in ("value", "published")}
+        if "momentum" in outer_state:
+            outer_state["value"] = outer_state.pop("momentum")
+        self._outer[fragment_index].load_state_dict(outer_state)
         self.digests[fragment_index] = saved.digest
         self.versions[fragment_index], self.merged[fragment_index] = saved.version, dict(saved.merged)
 

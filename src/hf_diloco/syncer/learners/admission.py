@@ -55,12 +55,3 @@ def num_fragments_error(config: SyncerConfig, hello: Hello) -> ConfigError | Non
         f", but this model can be split into {most} pieces at most. Start the syncer with --num-fragments {most} or "
         "less.",
     )
-
-
-def unsharded_data_warning(first: int, second: int) -> str:
-    """Build a warning about unpartitioned data. Kept for its released alias, as the syncer now measures overlap."""
-    return (
-        f"The data of learners {first} and {second} is neither distributed nor sharded. If they have the same "
-        "dataset, they repeat each other's work. Give each its own data with {learner_id} in the program's arguments, "
-        "or with shard_dataset in your own script. Ignore this if you split the data yourself."
-    )
