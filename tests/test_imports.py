@@ -113,6 +113,7 @@ def test_timeouts_do_not_use_the_wall_clock():
         "chaos/injector.py",
         "cli/doctor.py",
         "monitoring/status.py",
+        "processes/silence.py",
         "storage/status_file.py",
         "storage/tape.py",
         "storage/mirror/background.py",

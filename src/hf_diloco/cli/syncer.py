@@ -152,7 +152,7 @@ def _serve(
         if status := directory.load_status():
             if status.state != "finished":  # it was written during a rollback or an extension that never took effect
                 status = as_status(service.status())
-                status.learners_needed = status.learners_here = None
+                status.learners_needed = status.learners_here = status.seconds_since_merge = None
             status.state, status.written_at = "finished", None
             service.mirror.describe(status)
             with contextlib.suppress(OSError):

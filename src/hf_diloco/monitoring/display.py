@@ -26,6 +26,7 @@ from hf_diloco.monitoring.formatting import (
     overlap_line,
     shorter,
     source_lines,
+    stall_line,
     start_gate,
     steps_line,
     tokens_line,
@@ -126,6 +127,8 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []
     below += [Text(line, "yellow") for line in waste_lines(status)]
+    if stall := stall_line(status):
+        below.append(Text(stall, "red"))
     if footer and status.state not in OVER:
         below.append(Text(footer, "dim"))
     return Constrain(Group(head, *(Text(line) for line in lines if line), Text(), *below), _WIDTH)

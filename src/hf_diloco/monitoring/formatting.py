@@ -56,7 +56,10 @@ def brief_lines(status: Status) -> list[str]:
 
 def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
     headline = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
-    return [" · ".join(headline), *(f"  {line}" for line in (*details, *waste_lines(status)) if line)]
+    return [
+        " · ".join(headline),
+        *(f"  {line}" for line in (stall_line(status), *details, *waste_lines(status)) if line),
+    ]
 
 
 def wrap_lines(lines: Iterable[str]) -> list[str]:
@@ -84,6 +87,11 @@ def steps_line(status: Status) -> str:
     if seconds and status.state == "training" and 0 < seconds < datetime.timedelta.max.total_seconds():
         line += f" · {datetime.timedelta(seconds=round(seconds))} left"
     return line
+
+
+def stall_line(status: Status) -> str:
+    """Say why the syncer is silent, or return an empty string."""
+    return f"stalled: {word(status.stalled_because, 200)}" if status.stalled_because else ""
 
 
 def merges_line(status: Status) -> str:

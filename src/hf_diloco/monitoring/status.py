@@ -81,6 +81,8 @@ def _resume_hint(run_dir: Path, status: Status) -> str:
     silence = ""
     if status.written_at is not None:
         silence = f"The syncer last reported {time.time() - status.written_at:,.0f} s ago. "
+    if status.state == status_file.SILENT and status.is_local:
+        return f"{silence}It is still running, as process {status.pid}."
     with contextlib.suppress(OSError):
         return f"{silence}To resume the run: {(run_dir / _RESUME_FILE).read_text('utf-8', errors='replace')}"
     option = f"--run-dir {shlex.quote(str(run_dir))}"
@@ -124,7 +126,8 @@ def _ask(address: str) -> dict[str, Any]:
 
     plugin = DiLoCoPlugin(syncer=address, learner_id=0)
     try:
-        return ask(*plugin.address, read_token(plugin.read_token()), _ANSWER_SECONDS).status
+        answer = ask(*plugin.address, read_token(plugin.read_token()), _ANSWER_SECONDS)
+        return status_file.without_live_values(answer.status)
     except DiLoCoError:
         raise
     except (OSError, EOFError) as error:

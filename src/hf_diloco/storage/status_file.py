@@ -17,12 +17,12 @@ from msgspec import Meta, Struct, field
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.processes.silence import with_silence
 from hf_diloco.storage.files import flush
 
 NAME = "status.json"
 NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
 OVER = ("finished", "stopped")  # states after which the status no longer changes
-_SILENT_SECONDS = 10.0
 _LIVE_VALUES = ("ends_in_seconds", "bytes_received_per_second", "bytes_sent_per_second", "tokens_per_second")
 _OMITTED_IF_NONE = ("learners_needed", "learners_here", "host", "pid", "time", "written_at")
 
@@ -128,6 +128,13 @@ class Status(Struct, kw_only=True):
     participation: Annotated[float | None, _help("Share of the training learners that recent merges included.")] = None
     participation_warning: str | None = None  # the cause and the remedy, if the share since the syncer started is low
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
+    seconds_since_merge: Annotated[float | None, _help("Time without a merge. Grows while the run is stalled.")] = None
+    stalled_because: str | None = None  # the cause and the remedy, in the state "silent"
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the status was written on this machine."""
+        return self.host == os.uname().nodename
 
     @property
     def is_behind(self) -> bool:
@@ -191,16 +198,16 @@ def load_status(path: Path) -> dict[str, Any]:
         status = msgspec.convert(values, Status)
     except msgspec.ValidationError as error:
         raise ValueError(f"{path}: {error}") from None
-    if status.state not in OVER:
-        if status.host == os.uname().nodename and status.pid and not _is_running(status.pid):
-            values |= {"state": NO_SYNCER, "written_at": written_at}
-        elif time.time() - written_at > _SILENT_SECONDS:
-            values |= {"state": SILENT, "written_at": written_at}
+    values = with_silence(values, path.parent, written_at)
+    if status.state not in OVER and status.is_local and status.pid and not _is_running(status.pid):
+        values |= {"state": NO_SYNCER, "written_at": written_at, "stalled_because": None}
     return without_live_values(values)
 
 
 def without_live_values(values: dict[str, Any]) -> dict[str, Any]:
-    """If the syncer is not running, reset the throughput values and learner states of a status in place."""
+    """If the syncer is silent or not running, reset the throughput values and the states of a status in place."""
+    if values.get("stalled_because"):
+        values["state"] = SILENT
     if values.get("state") in ("stopped", NO_SYNCER, SILENT):
         values |= {name: None for name in _LIVE_VALUES if name in values}
         for learner in values.get("learners", ()):

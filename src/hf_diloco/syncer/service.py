@@ -92,7 +92,10 @@ class Syncer:
             self.phase = Phase.AWAITING_EXTENSION
         else:
             self.phase = Phase.AWAITING_FIRST_LEARNER if saved is None else Phase.RESTORING
-        self._final_status = run_directory.load_status() if awaits_extension else None
+        previous_status = run_directory.load_status()
+        self._final_status = previous_status if awaits_extension else None
+        # A syncer that keeps dying and being restarted must not look like progress.
+        self._earlier_merge_at = self._start - (previous_status.seconds_since_merge or 0.0)
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
@@ -411,6 +414,7 @@ class Syncer:
             mirror=self.mirror,
             resumption=self._resumption,
             uptime_seconds=now - self._start,
+            earlier_merge_at=self._earlier_merge_at,
             cpu_load=self._load.measure(now),
             unavailable_shards=[] if self._shards is None else self._shards.unavailable,
             is_stopping=self._stopping.is_set(),

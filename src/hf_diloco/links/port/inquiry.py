@@ -18,6 +18,7 @@ from hf_diloco.links.port.address_file import at_current_address
 from hf_diloco.links.port.handshake import INQUIRY, connect
 from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.links.port.token import Token
+from hf_diloco.processes.silence import with_silence
 
 _PIECE = bytes(1 << 20)
 _MOST_MEGABYTES = 64
@@ -88,6 +89,13 @@ def _read(path: Path | None) -> bytes:
     return path.read_bytes().strip() if path is not None and path.exists() else b""
 
 
+def _read_status(path: Path | None) -> dict[str, Any]:
+    content = _read(path)
+    if path is None or not content:
+        return {}
+    return with_silence(json.loads(content), path.parent, path.stat().st_mtime)
+
+
 def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) -> None:
     """Respond to a status, learner id or speed test query."""
     if "measure" in request:
@@ -102,6 +110,6 @@ def answer(sock: socket.socket, request: dict[str, Any], status: Path | None) ->
             return
         missing -= len(piece)
     run_id = _read(status and status.with_name("run-id"))
-    sock.sendall(run_id + b"\n" + (_read(status) or b"{}") + b"\n")
+    sock.sendall(run_id + b"\n" + json.dumps(_read_status(status)).encode() + b"\n")
     for _ in range(megabytes):
         sock.sendall(_PIECE)

@@ -48,6 +48,11 @@ class RecentMerges:
         """Record a committed merge."""
         self._merges.append(_Merge(now, fragment_index, cpu_seconds, disk_seconds))
 
+    @property
+    def last_at(self) -> float | None:
+        """When the last merge was committed, or ``None`` if this syncer process has committed none."""
+        return self._merges[-1].committed_at if self._merges else None
+
     def utilization(self, num_shards: int, process_load: float = 0.0) -> Utilization | None:
         """Return the utilization over the recorded merges, or ``None`` if no time has elapsed between them.
 

@@ -15,7 +15,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.saved_run import History, SavedRun
-from hf_diloco.storage.status_file import Status
+from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.status.accounting import Ledger
@@ -30,6 +30,7 @@ class SyncerProcess:
     mirror: Mirror
     resumption: Resumption
     uptime_seconds: float
+    earlier_merge_at: float  # the last merge of a syncer that died, or else the start of this one
     cpu_load: float
     unavailable_shards: list[int]
     is_stopping: bool
@@ -55,6 +56,9 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status.offers_rpc = getattr(process.links, "offers_rpc", None)
     if status.state != "finished":
         status.unavailable_shards = process.unavailable_shards
+    if status.state not in OVER:
+        merged_at = None if run is None else run.ledger.recent.last_at
+        status.seconds_since_merge = round(now - (merged_at or process.earlier_merge_at), 1)
     process.mirror.describe(status)
     if run is not None:
         _describe_bottleneck(status, run.ledger, process.cpu_load)
