@@ -1,5 +1,6 @@
 """Tests that automatically assigned learner ids are unique and stable."""
 
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -8,6 +9,7 @@ import pytest
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.join import default_state_dir, hold_identity
 from hf_diloco.links.port.learner_ids import LearnerIds
+from hf_diloco.storage.status_file import learners_that_ended_here, write_status
 
 pytestmark = pytest.mark.fast
 
@@ -16,7 +18,7 @@ def test_concurrent_requests_get_distinct_stable_ids(tmp_path):
     def assign(owner):
         return LearnerIds(tmp_path).assign(owner, seen={3})
 
-    LearnerIds(tmp_path).reserve(range(2))
+    LearnerIds(tmp_path).reserve(2)
     with ThreadPoolExecutor(8) as pool:
         ids = list(pool.map(assign, "abcdefgh"))
     assert sorted(ids) == [2, *range(4, 11)]
@@ -26,8 +28,28 @@ def test_concurrent_requests_get_distinct_stable_ids(tmp_path):
 def test_replaced_learner_gets_a_new_id(tmp_path):
     ids = LearnerIds(tmp_path)
     assert [ids.assign("old", ()), ids.assign("new", (), wanted=0), ids.assign("old", ())] == [0, 0, 1]
-    ids.reserve(range(2))  # the run is resumed with more local learners
+    assert ids.reserve(2, replaceable={0, 1}) == [0, 1]
     assert ids.assign("old", ()) == 2
+
+
+def test_launch_skips_joined_ids_and_keeps_its_own(tmp_path):
+    ids = LearnerIds(tmp_path)
+    assert ids.reserve(1) == [0]
+    assert ids.assign("joined", ()) == 1
+    assert ids.reserve(2) == ids.reserve(2, replaceable={0, 1, 2}) == [0, 2]
+    assert ids.assign("joined", ()) == 1
+
+
+def test_launch_may_replace_only_learners_that_ended_on_its_machine(tmp_path):
+    path = tmp_path / "status.json"
+    assert learners_that_ended_here(path) == set()
+    learners = [
+        {"learner_id": 0, "host": socket.gethostname(), "state": "absent"},
+        {"learner_id": 1, "host": socket.gethostname(), "state": "training"},
+        {"learner_id": 2, "host": "another", "state": "absent"},
+    ]
+    write_status(path, {"state": "stopped", "learners": learners})
+    assert learners_that_ended_here(path) == {0}
 
 
 def test_corrupt_id_file_is_reported(tmp_path):

@@ -11,6 +11,7 @@ from hf_diloco import Run
 from hf_diloco.cli.main import main
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher import local, supervisor
+from hf_diloco.links.port.learner_ids import LearnerIds
 from hf_diloco.processes.activity import Usage
 from hf_diloco.processes.causes import Cause
 from hf_diloco.processes.lifecycle import Failure
@@ -185,6 +186,7 @@ def test_failure_after_the_end_of_training_is_not_restarted(tmp_path, run_state,
     process = Scripted("Learner 0", "learner-0.log", 1, None)
     process.restart = Mock()
     run.learners = [supervisor.Worker(process, max_restarts=1)]
+    run.learners_by_id = {0: run.learners[0]}
     run.check, run._syncers = run.learners[0].check, list
     supervisor.Supervisor._check_while(run, iter([True, False]).__next__)
     assert process.restart.call_count == num_restarts
@@ -215,3 +217,10 @@ def test_restarted_syncer_is_told_of_the_rollback(tmp_path, monkeypatch, capsys)
         main()
     assert (tmp_path / "run/logs/syncer.log").read_text() == "--sync-every 5 --rollback-to 7 --skip-data\n" * 2
     assert f"To resume the run: hf-diloco launch {rest}" in capsys.readouterr().out
+
+
+def test_learner_is_reported_under_the_id_that_it_was_given(launch, tmp_path):
+    assert LearnerIds(tmp_path / "run").assign("joined", ()) == 0
+    result, _, summary = launch(learner=137)
+    assert result.failed_learners == {1: 137}
+    assert "Learner 1 failed: killed by SIGKILL. See learner-1.log" in summary

@@ -171,7 +171,7 @@ def _train(run: ChaosRun, settings: dict[str, Any], seconds: float, console: Con
     saved = latest_run(run.directory)
     if not good or saved is None:
         raise typer.Exit(1)
-    survivors = [learner_id for learner_id, learner in enumerate(run.learners) if not learner.cancelled]
+    survivors = [learner_id for learner_id, learner in run.learners_by_id.items() if not learner.cancelled]
     accounts = [Account(**values) for values in saved.facts.accounts]
     tape = list(read_events(run.directory.tape))
     metrics = run.directory.path / "eval.json"  # written by the default script

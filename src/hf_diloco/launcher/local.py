@@ -88,7 +88,7 @@ class LocalRun(Supervisor):
 
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Child:
         """Start a learner as a child process."""
-        launcher = self._launchers[learner_id]
+        launcher = self._launchers[self.learner_ids.index(learner_id)]
         self._address = dial_address(environment["HF_DILOCO_SYNCER"])
         connection = as_variables(syncer=self._address, token_file=self.directory.token)
         return start_learner(
@@ -123,7 +123,7 @@ class LocalRun(Supervisor):
 
     def restart_command(self, learner_id: int) -> str:
         """Return the `hf-diloco join` command that restarts a learner on the same devices."""
-        launcher = self._launchers[learner_id]
+        launcher = self._launchers[self.learner_ids.index(learner_id)]
         devices = " ".join(f"{name}={shlex.quote(value)}" for name, value in launcher.environment.items())
         options = ["--learner-id", str(learner_id), "--nproc-per-learner", str(launcher.num_processes)]
         if len(launcher.gpus) > launcher.num_processes:
@@ -136,7 +136,7 @@ class LocalRun(Supervisor):
     def processes(self) -> dict[int | None, list[psutil.Process]]:
         """Map each learner id to its running processes, oldest first. Syncer processes use the key None."""
         found: dict[int | None, list[psutil.Process]] = {}
-        for key, worker in [*((None, one) for one in (self.syncer, *self.shards)), *enumerate(self.learners)]:
+        for key, worker in [*((None, one) for one in (self.syncer, *self.shards)), *self.learners_by_id.items()]:
             if worker and isinstance(worker.process, Child):
                 found.setdefault(key, []).extend(worker.process.processes())
         return found

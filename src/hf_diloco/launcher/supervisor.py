@@ -29,6 +29,7 @@ from hf_diloco.processes.activity import start_timer
 from hf_diloco.processes.child import Child, StopChannel, meaning
 from hf_diloco.processes.guard import stop_signals
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import learners_that_ended_here
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
 _REPORT_START_EVERY_SECONDS = 60.0
@@ -59,6 +60,7 @@ class Supervisor(abc.ABC):
         self.shards: list[Worker] = []  # from shard 1; the syncer itself is shard 0
         self._stop_channels: list[StopChannel] = []  # by shard index
         self.learners: list[Worker] = []
+        self.learner_ids = list(range(num_learners))  # in the same order; `run` skips the ids of joined machines
         self.num_startable_learners = num_learners  # learners that need not wait for resources
         self._num_learners = num_learners
         self._grace_seconds = grace_seconds
@@ -69,6 +71,11 @@ class Supervisor(abc.ABC):
         self._transport: str | None = None
         self._learner_messages = LearnerMessages()
         self._earlier_model = self._model_files()
+
+    @property
+    def learners_by_id(self) -> dict[int, Worker]:
+        """The learners that have been started so far."""
+        return dict(zip(self.learner_ids, self.learners, strict=False))
 
     @abc.abstractmethod
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> Process:
@@ -105,7 +112,8 @@ class Supervisor(abc.ABC):
         started_at = time.monotonic()
         self._stop_channels = [StopChannel() for _ in range(options.get("syncer_shards", 1))]
         try:
-            LearnerIds(self.directory.path).reserve(range(self._num_learners))
+            replaceable = learners_that_ended_here(self.directory.status)
+            self.learner_ids = LearnerIds(self.directory.path).reserve(self._num_learners, replaceable)
             if address := self._start_syncer(options):
                 for index in range(1, len(self._stop_channels)):
                     log = self.directory.logs / f"shard-{index}.log"
@@ -192,7 +200,7 @@ class Supervisor(abc.ABC):
         logs = shorter(self.directory.logs)
         self.reporter.message(f"The syncer is listening on {address}. Logs: {logs}\n{self.describe_learners()}")
         shown_errors: set[str] = set()
-        for learner_id in range(self._num_learners):
+        for learner_id in self.learner_ids:
             log = self.directory.logs / f"learner-{learner_id}.log"
             self._learner_messages.follow(learner_id, log)
             environment = as_variables(
@@ -239,8 +247,8 @@ class Supervisor(abc.ABC):
             if status.state in ("finishing", "finished"):
                 # A script that fails after its training would find no syncer, and that error would hide its own.
                 for row in status.learners:
-                    if row.finished and row.state == "left" and row.learner_id < len(self.learners):
-                        self.learners[row.learner_id].disable_restarts()
+                    if row.finished and row.state == "left" and row.learner_id in self.learners_by_id:
+                        self.learners_by_id[row.learner_id].disable_restarts()
             self.check()
             wait_for_exit([*self._syncers(), *self.learners], POLL_SECONDS)
 
@@ -252,7 +260,7 @@ class Supervisor(abc.ABC):
             if (text := worker.check()) and not worker.cancelled:
                 self.reporter.message(text, worker.style)
         texts = [learner.check() for learner in self.learners]  # check all before reporting, to know if any is left
-        for learner_id, (learner, text) in enumerate(zip(self.learners, texts, strict=True)):
+        for learner_id, learner, text in zip(self.learner_ids, self.learners, texts, strict=True):
             if text is None or learner.cancelled:
                 continue
             if learner.exit_code and self.syncer.exit_code is None:
@@ -269,12 +277,12 @@ class Supervisor(abc.ABC):
         if self._all_learners_exited():
             return "No launched learner is left. The run stops unless other learners have joined."
         status = self.directory.load_status()
-        exited = [index for index, learner in enumerate(self.learners) if learner.exit_code is not None]
+        exited = [who for who, learner in self.learners_by_id.items() if learner.exit_code is not None]
         is_training = any(row.state == "training" and row.learner_id not in exited for row in status.learners)
         text = "The other learners continue." if is_training else "No other learner is training at the moment."
         if gate := start_gate(status):
             text = f"Training has not started: the run is waiting{gate}. Press Ctrl-C to stop."
-        was_killed = (self.learners[learner_id].exit_code or 0) > 128
+        was_killed = (self.learners_by_id[learner_id].exit_code or 0) > 128
         if was_killed and (command := self.restart_command(learner_id)):
             text += f" To restart this learner: {command}"
         return text
@@ -294,7 +302,7 @@ class Supervisor(abc.ABC):
         status = self.directory.load_status()
         states = {row.learner_id: row.state for row in status.learners}
         self._report_notices()
-        for learner_id, learner in enumerate(self.learners):
+        for learner_id, learner in self.learners_by_id.items():
             is_restarting = learner.awaits_restart or (learner.num_restarts and states.get(learner_id) == "absent")
             never_connected = status.state == "finished" and learner_id not in self.notices.joined
             if learner.exit_code is None and (is_restarting or never_connected):
@@ -354,7 +362,7 @@ class Supervisor(abc.ABC):
             finished=finished,
             failed_learners={
                 learner_id: learner.exit_code or 0
-                for learner_id, learner in enumerate(self.learners)
+                for learner_id, learner in self.learners_by_id.items()
                 if self._has_failed(learner) and not (lost_syncer and learner.was_stopped)
             },
             failed_syncers=failed_syncers,
@@ -367,7 +375,7 @@ class Supervisor(abc.ABC):
     def _summarize(self, result: RunResult, seconds: float) -> None:
         status = self.directory.load_status()
         self.reporter.end(status if result.finished else msgspec.structs.replace(status, state="stopped"))
-        interrupted = [index for index, one in enumerate(self.learners) if one.num_restarts or one.has_failed]
+        interrupted = [who for who, one in self.learners_by_id.items() if one.num_restarts or one.has_failed]
         warnings = caveats(result, status, [] if self.notices.counts_epochs else interrupted)
         lines = [*progress_lines(result, status, seconds), *warnings]
         for index, code in result.failed_syncers.items():
@@ -383,8 +391,10 @@ class Supervisor(abc.ABC):
                 "accelerator.prepare, or wrap its training loop in `with DiLoCo(...) as diloco:`."
             )
         for learner_id, code in result.failed_learners.items():
-            lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {self.learners[learner_id].process.log}")
-            lines += [f"  {line}" for line in self.learners[learner_id].explain_failure()]
+            lines.append(
+                f"Learner {learner_id} failed: {meaning(code)}. See {self.learners_by_id[learner_id].process.log}"
+            )
+            lines += [f"  {line}" for line in self.learners_by_id[learner_id].explain_failure()]
         is_as_requested = result.ok or (self._num_stop_requests > 0 and not has_failures)
         style = "green" if result.ok and not warnings else "yellow" if is_as_requested else "red"
         self.reporter.message("\n".join([*lines, model_line(result)]), style)

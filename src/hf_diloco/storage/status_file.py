@@ -217,6 +217,15 @@ def without_live_values(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
+def learners_that_ended_here(path: Path) -> set[int]:
+    """Return the learners that last ran on this machine, and had disconnected when the status file was written."""
+    try:
+        status = as_status(json.loads(path.read_bytes()))
+    except (OSError, ValueError, DiLoCoError):
+        return set()
+    return {row.learner_id for row in status.learners if row.host == os.uname().nodename and not row.is_connected}
+
+
 def _is_running(pid: int) -> bool:
     try:
         os.kill(pid, 0)

@@ -67,7 +67,7 @@ class RayRun(Supervisor):
 
     def start_learner(self, learner_id: int, log: Path, environment: dict[str, str]) -> RayProcess:
         """Request a placement group, and start the learner when it is ready."""
-        spec = self._specs[learner_id]
+        spec = self._specs[self.learner_ids.index(learner_id)]
         address = dial_address(environment["HF_DILOCO_SYNCER"], self._host)
         environment = self._common() | self._environment | environment | as_variables(syncer=address)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import threading
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -22,11 +22,21 @@ class LearnerIds:
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / "learner_ids.json"
 
-    def reserve(self, learner_ids: Iterable[int]) -> None:
-        """Reserve ids for the learners started by `hf-diloco launch`. Call this before the syncer starts."""
+    def reserve(self, num_learners: int, replaceable: Collection[int] = ()) -> list[int]:
+        """Choose the ids of the learners that `hf-diloco launch` starts. Call this before the syncer starts.
+
+        The ids of the previous launch are used first, because the learners' checkpoints are stored under them. Those of
+        joined learners are skipped, unless they are `replaceable`.
+        """
         with _lock:
-            joined = {learner_id: owner for learner_id, owner in self._read().items() if owner != _LAUNCH}
+            owners = self._read()
+            joined = {learner_id: owner for learner_id, owner in owners.items() if owner != _LAUNCH}
+            previous = sorted(owners.keys() - joined.keys())
+            taken = {*previous, *joined.keys() - set(replaceable)}
+            unused = (number for number in itertools.count() if number not in taken)
+            learner_ids = sorted(itertools.islice(itertools.chain(previous, unused), num_learners))
             self._write(joined | dict.fromkeys(learner_ids, _LAUNCH))
+            return learner_ids
 
     def assign(self, owner: str, seen: Collection[int], wanted: int | None = None) -> int:
         """Return the learner id assigned to `owner`, assigning the lowest unused id if it has none.
