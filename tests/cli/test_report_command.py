@@ -32,7 +32,7 @@ def test_report_lists_injected_faults_missing_from_tape(hf_diloco, tmp_path):
     assert hf_diloco("report", run)[0] == 0
     page = (run / "report.html").read_text()
     assert "3 learners, 1 fault, one model" in page
-    assert "<td>0:00:50</td><td>learner 2</td><td>injected fault: kill:gateway</td>" in page
+    assert "<td>0:00:50</td><td>learner 2</td><td>injected fault: kill:rpc_server</td>" in page
 
 
 @pytest.mark.long

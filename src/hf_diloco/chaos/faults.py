@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import ConfigError
+from hf_diloco.report.fault_labels import CURRENT_TARGETS, display_name
 
 KINDS: tuple[tuple[str, str], ...] = (
     ("kill", "learner"),
@@ -43,8 +44,7 @@ KINDS: tuple[tuple[str, str], ...] = (
 )
 SHARD_KINDS = (("kill", "shard"), ("stop", "shard"))
 _ON_REQUEST = (("stop", "rank"), ("disk_full", "syncer"), ("broken_checkpoint", "syncer"))
-# Descriptive names for the transport's helper processes. Reports keep the names of the processes.
-_TARGET_ALIASES = {"listener": "door", "rpc_client": "courier", "rpc_server": "gateway"}
+_TARGET_ALIASES = {current: stored for stored, current in CURRENT_TARGETS.items()}
 _DEPRECATED = {
     "kill:trainer": "kill:rank",
     "stop:trainer": "stop:rank",
@@ -116,8 +116,7 @@ def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
         found = [pair for pair in defaults if resolved == pair[0]]
         found = found or [pair for pair in known if resolved in (pair[0], ":".join(pair))]
         if not found:
-            shown = {stored: alias for alias, stored in _TARGET_ALIASES.items()}
-            choices = ", ".join(f"{kind}:{shown.get(target, target)}" for kind, target in known)
+            choices = ", ".join(display_name(":".join(pair)) for pair in known)
             raise ConfigError(f"Unknown fault {name!r}. Choose from {choices}.")
         chosen.update(found)
     return tuple(pair for pair in known if pair in chosen) or defaults

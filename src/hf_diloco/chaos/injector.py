@@ -17,6 +17,7 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
 from hf_diloco.processes.guard import is_launcher
+from hf_diloco.report.fault_labels import display_name
 from hf_diloco.storage import events
 
 _NETWORK_DELAY_SECONDS = 0.2  # for a relay to apply a network fault, with a margin
@@ -105,7 +106,7 @@ class FaultInjector:
         with contextlib.suppress(psutil.NoSuchProcess):  # it has just exited
             one.hit = self._targets(fault)
         duration = f" for {fault.seconds:.0f} s" if fault.kind in ("stop", "disk_full", *NETWORK_KINDS) else ""
-        self._log(f"Fault: {fault}{duration}")
+        self._log(f"Fault: {display_name(str(fault))}{duration}")
         for process in one.hit:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self._apply(process, fault)

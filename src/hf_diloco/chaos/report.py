@@ -16,6 +16,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.downtime import downtime, summary
 from hf_diloco.chaos.faults import NETWORK_KINDS
 from hf_diloco.chaos.injector import InjectedFault
+from hf_diloco.report.fault_labels import display_name
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import History
 from hf_diloco.syncer.status.accounting import Account
@@ -218,7 +219,7 @@ def render(report: Mapping[str, Any]) -> Group:
     for fault in report["faults"]:
         table.add_row(
             _seconds(fault["at_seconds"]),
-            fault["fault"],
+            display_name(fault["fault"]),
             _seconds(fault["noticed_after"]),
             _seconds(fault["merged_again_after"]),
         )

@@ -31,6 +31,7 @@ from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers,
 from hf_diloco.launcher.local import LocalRun
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.display import Display
+from hf_diloco.report.fault_labels import display_name
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.tape import read_events
 
@@ -144,7 +145,7 @@ def chaos(
         seed, seconds=seconds, every_seconds=every_seconds, num_learners=num_learners, kinds=kinds_of_faults
     )
     drawn = {(fault.kind, fault.target) for fault in faults}
-    if kinds and (absent := [":".join(pair) for pair in kinds_of_faults if pair not in drawn]):
+    if kinds and (absent := [display_name(":".join(pair)) for pair in kinds_of_faults if pair not in drawn]):
         remedy = "Raise --minutes or lower --every-seconds."
         typer.echo(f"Warning: the random schedule does not include {', '.join(absent)}. {remedy}", err=True)
     console = Console(highlight=False)

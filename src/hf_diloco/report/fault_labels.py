@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from hf_diloco.report.timeline import Incident, IncidentKind
 
+# Faults are stored under the names that the helper processes had in the first release.
+CURRENT_TARGETS = {"door": "listener", "courier": "rpc_client", "gateway": "rpc_server"}
 _TARGETS = {
     "syncer+learner": "syncer and a learner",
     "everything": "all processes",
@@ -25,6 +27,13 @@ _EFFECTS = {
     "disk_full": "disk of the {} full",
     "broken_checkpoint": "{} killed, checkpoint corrupted",
 }
+
+
+def display_name(fault: str) -> str:
+    """Return a stored fault name, such as ``kill:courier 1``, as ``--kinds`` spells it."""
+    for stored, current in CURRENT_TARGETS.items():
+        fault = fault.replace(f":{stored}", f":{current}")
+    return fault
 
 
 def label_of(fault: Incident) -> str:

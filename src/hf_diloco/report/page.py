@@ -14,6 +14,7 @@ from plotly.offline import get_plotlyjs
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.report import charts
+from hf_diloco.report.fault_labels import display_name
 from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 
 
@@ -84,7 +85,8 @@ def _table(incidents: Sequence[Incident]) -> str:
 
 def _incident(one: Incident) -> str:
     who = "syncer" if one.learner_id is None else f"learner {one.learner_id}"
-    what = f"{one.what}: {one.reason}" if one.reason else one.what
+    reason = display_name(one.reason) if one.what is IncidentKind.INJECTED else one.reason
+    what = f"{one.what}: {reason}" if reason else one.what
     times = f" ({one.times} times)" if one.times > 1 else ""
     durations = (one.noticed_seconds, one.back_seconds, one.merged_seconds)
     return _row((clock(one.at), who, what + times), [seconds(duration) for duration in durations])
