@@ -47,8 +47,9 @@ def test_table_fits_60_columns():
     assert lines[0].startswith("training ━")
     assert lines[0].endswith(" step 1,200 of 3,000 · 0:05:12 left")
     assert [line.split() for line in lines if line.startswith("0 ")] == [
-        ["0", "training", "1,200", "1,234", "99.6%", "2.5000"]
+        ["0", "training", "1,200", "1,234", "75%", "2.5000"]
     ]
+    assert "99.6%" in rendered(STATUS, 80)
     assert "learner 2: its process ended, lost tokens 4,096" in lines
 
 
@@ -215,3 +216,43 @@ def test_eviction_and_mirror_are_shown():
         "  mirror: step 1,000, 10 min old, the last upload failed: access denied",
         "  learner 0: evicted, 0 tokens merged, resets 2",
     ]
+
+
+def test_rows_show_host_rate_link_and_merged_share_in_80_columns():
+    learner = STATUS["learners"][0] | {"host": "gpu-7.example.org", "learning_rate": 3e-4, "tokens_merged": 60}
+    learner |= {"wire_format": "int4", "sync_every": 48, "needed_bytes_per_second": 2.5e6}
+    *_, row, remark = rendered({**STATUS, "learners": [learner]}, 80).splitlines()
+    assert row.split() == ["0", "gpu-7", "training", "1,200", "1,234", "3%", "int4/48", "3.0e-04", "2.5000"]
+    assert remark == "learner 0: its link limits the merges and would need 2.5 MB/s"
+
+    learner |= {"host": "training-pool-worker-17", "state": "absent", "global_step": 120_000}
+    row = rendered({**STATUS, "learners": [learner]}, 80).splitlines()[-1]
+    assert row.split() == ["0", "…l-worker-17", "disconnected", "120,000", "-", "3%", "3.0e-04", "2.5000"]
+
+
+def test_rows_that_a_narrower_terminal_has_wrapped_are_erased(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    file = io.StringIO()
+    console = Console(file=file, width=100, height=40, force_terminal=True)
+    with Display(console) as display:
+        display.update(STATUS)
+        num_written = len(file.getvalue())
+        console.width = 40
+        display.update(STATUS)
+        num_rows = sum(math.ceil(len(line) / 40) or 1 for line in rendered(STATUS, 100).splitlines())
+        assert file.getvalue()[num_written:].count("\x1b[1A") == num_rows - 1
+
+
+@pytest.mark.parametrize(
+    ("history", "cause"),
+    [
+        ({"tokens_overwritten": 800}, "merged fragments replaced"),
+        ({"tokens_overwritten": 100}, "learners were evicted"),
+        ({"tokens_overwritten": 800, "resets": 2}, "faulty learners were reset"),
+    ],
+)
+def test_losses_of_an_evicted_learner_are_blamed_on_their_cause(history, cause):
+    evicted = {"learner_id": 1, "evicted": True, "tokens_trained": 900, "tokens_lost": 900, **history}
+    text = " ".join(rendered({**STATUS, "sync_every": 24, "learners": [STATUS["learners"][0], evicted]}).split())
+    assert f"mostly because {cause}" in text
+    assert "Learner 1 lost the most." in text

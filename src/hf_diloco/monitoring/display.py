@@ -6,14 +6,17 @@ import contextlib
 import shlex
 from pathlib import Path
 
-from rich.console import Console, ConsoleRenderable, Group
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, ConsoleRenderable, Group, RenderResult
 from rich.constrain import Constrain
 from rich.live import Live
 from rich.progress_bar import ProgressBar
+from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
 from hf_diloco.monitoring.formatting import (
+    MISSING,
     cells,
     coverage_lines,
     departed_line,
@@ -34,13 +37,16 @@ from hf_diloco.monitoring.formatting import (
     word,
 )
 from hf_diloco.monitoring.periodic import PeriodicStatus
-from hf_diloco.storage.status_file import NO_SYNCER, OVER, LearnerStatus, Status, StatusLike, as_status
+from hf_diloco.storage.status_file import NO_SYNCER, OVER, Status, StatusLike, as_status
 
 _COLORS = {
     "training": "green", "finished": "cyan", "disconnected": "red", "evicted": "red", "left": "dim", "idle": "yellow",
 }  # fmt: skip
 _WIDTH = 100  # columns, at most
 _MAX_ROWS = 14  # fits a terminal of 24 lines
+_OPTIONAL_COLUMNS = ("computing", "sends", "host", "lr")  # in the order in which a narrow terminal loses them
+_COLUMN_GAP = 2
+_ERASE_ROW_AND_GO_UP = "\x1b[2K\x1b[1A"
 _MAX_SOURCES = 6
 _MAX_DATASETS = 4
 _NO_SYNCER_HINT = "Learners that are still running are merged when the syncer restarts. Last status:"
@@ -62,6 +68,7 @@ class Display:
         self._live = Live(console=console, auto_refresh=False) if is_interactive else None
         self._periodic = PeriodicStatus()
         self._last_status = Status()
+        self._width = console.width  # at which the table was last drawn
 
     def __enter__(self) -> Display:
         if self._live:
@@ -87,15 +94,28 @@ class Display:
         if not status:
             return
         if self._live:
+            self._follow_resize(self._live)
             if status != self._last_status:
                 self._live.update(render(status, self._footer), refresh=True)
             self._last_status = status
         elif lines := self._periodic.complete(status) if now else self._periodic.due(status):
             self.message("\n".join(lines))
 
+    def _follow_resize(self, live: Live) -> None:
+        """Redraw the table after a resize. A narrower terminal has wrapped it into more rows than Rich would erase."""
+        old_width, self._width = self._width, self.console.width
+        if old_width == self._width or not live.is_started:
+            return
+        lines = self.console.render_lines(live.renderable, self.console.options.update_width(old_width), pad=False)
+        lengths = [Segment.get_line_length(line) for line in lines[: self.console.height]]
+        num_added_rows = sum((length - 1) // self._width for length in lengths if length)
+        self.console.file.write(_ERASE_ROW_AND_GO_UP * num_added_rows)
+        live.refresh()
+
     def message(self, text: str, style: str = "") -> None:
         """Print a message, above the table if there is one."""
         if self._live:
+            self._follow_resize(self._live)
             self.console.print(Text(text, style=style), soft_wrap=True)
             return
         with contextlib.suppress(OSError):  # a full disk must not end the run
@@ -134,15 +154,40 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     return Constrain(Group(head, *(Text(line) for line in lines if line), Text(), *below), _WIDTH)
 
 
+class _LearnerTable:
+    """A table with one line for each learner. It omits the optional columns that are empty or do not fit."""
+
+    def __init__(self, rows: list[dict[str, str]]) -> None:
+        self._rows = rows
+
+    def _columns(self, max_width: int) -> list[str]:
+        widths = {}
+        for name in self._rows[0]:
+            texts = {row[name] for row in self._rows}
+            if texts != {MISSING} or name not in _OPTIONAL_COLUMNS:
+                widths[name] = max(map(cell_len, {name, *texts}))
+        for name in _OPTIONAL_COLUMNS:
+            if sum(widths.values()) + _COLUMN_GAP * (len(widths) - 1) > max_width:
+                widths.pop(name, None)
+        return list(widths)
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        table = Table(box=None, pad_edge=False, header_style="dim")
+        columns = self._columns(options.max_width)
+        for name in columns:
+            table.add_column(name, justify="left" if name in ("learner", "host", "state") else "right")
+        for row in self._rows:
+            styles = {"state": _COLORS.get(row["state"], "")}
+            table.add_row(*(Text(row[name], styles.get(name, "")) for name in columns))
+        yield table
+
+
 def _render_learners(status: Status) -> list[ConsoleRenderable]:
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    for column in cells(LearnerStatus(), status):
-        table.add_column(column, justify="left" if column in ("learner", "state") else "right")
+    by_urgency = sorted(status.learners, key=lambda learner: (not note(learner), -learner.tokens_lost))
+    shown = sorted(by_urgency[:_MAX_ROWS], key=lambda learner: learner.learner_id)
+    table = _LearnerTable([cells(learner, status) for learner in shown])
     notes = []
-    shown = sorted(status.learners, key=lambda learner: not note(learner))[:_MAX_ROWS]  # prefer those with a note
-    for learner in sorted(shown, key=lambda learner: learner.learner_id):
-        row = cells(learner, status)
-        table.add_row(*(Text(cell, _COLORS.get(cell, "") if name == "state" else "") for name, cell in row.items()))
+    for learner in shown:
         if remark := note(learner):
             notes.append(
                 Text(f"learner {learner.learner_id}: {remark}", "dim" if learner.state == "training" else "yellow")

@@ -18,7 +18,8 @@ from hf_diloco.storage.status_file import OVER, LearnerStatus, Status, StatusLik
 
 _MAX_NAMES = 4
 _MAX_COLUMNS = 120
-_MISSING = "-"
+_MAX_HOST_COLUMNS = 12
+MISSING = "-"
 _MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
 _BARS = "▁▂▃▄▅▆▇█"
 _BOTTLENECKS: dict[str | None, str] = {
@@ -71,8 +72,15 @@ def wrap_lines(lines: Iterable[str]) -> list[str]:
 def _learner_line(learner: LearnerStatus, status: Status) -> str:
     row = cells(learner, status)
     forms = {"state": "{}", "step": "step {}", "loss": "loss {}", "tokens/s": "{} tokens/s"}
-    known = [form.format(row[name]) for name, form in forms.items() if row[name] != _MISSING]
-    return f"learner {row['learner']}: {', '.join(filter(None, [*known, tokens(learner), note(learner)]))}"
+    known = [form.format(row[name]) for name, form in forms.items() if row[name] != MISSING]
+    known += [tokens(learner), note(learner)]
+    if row["lr"] != MISSING:
+        known.append(f"lr {row['lr']}")
+    if row["sends"] != MISSING:
+        known.append(f"sends {row['sends']}")
+    if learner.host and len({other.host for other in status.learners}) > 1:
+        known.append(f"on {word(learner.host, 64)}")
+    return f"learner {row['learner']}: {', '.join(filter(None, known))}"
 
 
 def steps(status: Status) -> str:
@@ -250,15 +258,28 @@ def learner_state(learner: LearnerStatus, status: Status) -> str:
 def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
     """Return the table cells for a learner, keyed by column name."""
     computing = number(learner.computing)
+    learning_rate = number(learner.learning_rate)
     trains = learner.is_connected and learner.state not in ("joining", "unknown")
     return {
         "learner": str(learner.learner_id),
+        "host": _short_host(learner.host),
         "state": learner_state(learner, status),
         "step": count(learner.global_step),
         "tokens/s": rate(learner.tokens_per_second) if trains else "-",
         "computing": f"{computing:.1%}" if trains and computing is not None else "-",
+        "merged": f"{learner.tokens_merged / learner.tokens_trained:.0%}" if learner.tokens_trained else "-",
+        "sends": f"{word(learner.wire_format)}/{count(learner.sync_every)}" if trains and learner.wire_format else "-",
+        "lr": "-" if learning_rate is None else f"{learning_rate:.1e}",
         "loss": loss(learner.loss),
     }
+
+
+def _short_host(host: str) -> str:
+    """Drop the domain of a host name, and then its beginning, because the hosts of a cluster differ at the end."""
+    name = word(host, 255)
+    if not name.replace(".", "").isdigit():
+        name = name.partition(".")[0]
+    return name if len(name) <= _MAX_HOST_COLUMNS else "…" + name[1 - _MAX_HOST_COLUMNS :]
 
 
 def note(learner: LearnerStatus) -> str:
@@ -271,6 +292,8 @@ def note(learner: LearnerStatus) -> str:
         "resets": learner.resets,
     }
     parts = [word(learner.note, 200)] if learner.note else []
+    if learner.needed_bytes_per_second and learner.state == "training":
+        parts.append(f"its link limits the merges and would need {size(learner.needed_bytes_per_second)}/s")
     return ", ".join(parts + [f"{name} {count(value)}" for name, value in counts.items() if value])
 
 
@@ -301,7 +324,7 @@ def count(value: object) -> str:
 def loss(value: object) -> str:
     """Format a loss with four decimals, or in scientific notation if it is huge."""
     found = number(value)
-    return _MISSING if found is None else f"{found:.4f}" if abs(found) < 1e6 else f"{found:.2e}"
+    return MISSING if found is None else f"{found:.4f}" if abs(found) < 1e6 else f"{found:.2e}"
 
 
 def rate(value: object) -> str:

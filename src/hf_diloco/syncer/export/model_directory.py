@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -144,13 +146,30 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
             save_file({name: tensor.clone() for name, tensor in state.items()}, scratch / "model.safetensors")
         else:
             state |= {alias: state[name] for alias, name in aliases.items() if name in state}
-            skeleton.save_pretrained(scratch, state_dict=state)
+            with _without_progress_bars():
+                skeleton.save_pretrained(scratch, state_dict=state)
 
     directory.mkdir(parents=True, exist_ok=True)
     default_name = "model.safetensors" if part.adapter_names is None else "adapter_model.safetensors"
     target = directory / (part.weights_name or default_name)
     write_weights(shapes, save, target, may_shard=is_pretrained, metadata=part.metadata)
     return notice
+
+
+@contextlib.contextmanager
+def _without_progress_bars() -> Iterator[None]:
+    """Keep Transformers from drawing over the syncer's live table."""
+    from transformers.utils import logging as transformers_logging
+
+    were_enabled = transformers_logging.is_progress_bar_enabled()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Cannot (dis|en)able progress bars")  # HF_HUB_DISABLE_PROGRESS_BARS is set
+        transformers_logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+        try:
+            yield
+        finally:
+            if were_enabled:
+                transformers_logging.enable_progress_bar()  # type: ignore[no-untyped-call]
 
 
 def _read_config(directory: Path) -> dict[str, Any]:
