@@ -44,8 +44,8 @@ def test_launch_may_replace_only_learners_that_ended_on_its_machine(tmp_path):
     path = tmp_path / "status.json"
     assert learners_that_ended_here(path) == set()
     learners = [
-        {"learner_id": 0, "host": socket.gethostname(), "state": "absent"},
-        {"learner_id": 1, "host": socket.gethostname(), "state": "training"},
+        {"learner_id": 0, "host": f"{socket.gethostname()}, pid 7", "state": "absent"},
+        {"learner_id": 1, "host": f"{socket.gethostname()}, pid 7", "state": "training"},
         {"learner_id": 2, "host": "another", "state": "absent"},
     ]
     write_status(path, {"state": "stopped", "learners": learners})

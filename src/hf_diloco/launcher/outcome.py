@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import datetime
-import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hf_diloco.monitoring.formatting import count, loss, num_skipped, number, shorter, steps, tokens_line
+from hf_diloco.monitoring.formatting import count, loss, num_skipped, shorter, steps, tokens_line
 from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.storage.status_file import Status
 
@@ -54,10 +53,8 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     trained = f"Trained on {count(status.tokens.merged)} tokens"
     if status.coverage:
         trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
-    # The loss of a learner that left long ago, or trained the original of a branch, describes an earlier model.
-    latest = [row for row in status.learners if row.learner_id in status.last_participants] or status.learners
-    if losses := [value for row in latest if (value := number(row.loss)) is not None]:
-        trained += f"; last training loss {loss(statistics.fmean(losses))}"
+    if status.training_loss is not None:
+        trained += f"; last training loss {loss(status.training_loss)}"
     if status.eval_loss is not None:
         trained += f"; last evaluation loss {loss(status.eval_loss)}"
     lines += filter(None, [trained, tokens_line(status)])

@@ -78,8 +78,8 @@ def _learner_line(learner: LearnerStatus, status: Status) -> str:
         known.append(f"lr {row['lr']}")
     if row["sends"] != MISSING:
         known.append(f"sends {row['sends']}")
-    if learner.host and len({other.host for other in status.learners}) > 1:
-        known.append(f"on {word(learner.host, 64)}")
+    if learner.host_name and len({other.host_name for other in status.learners}) > 1:
+        known.append(f"on {word(learner.host_name, 64)}")
     return f"learner {row['learner']}: {', '.join(filter(None, known))}"
 
 
@@ -262,7 +262,7 @@ def cells(learner: LearnerStatus, status: Status) -> dict[str, str]:
     trains = learner.is_connected and learner.state not in ("joining", "unknown")
     return {
         "learner": str(learner.learner_id),
-        "host": _short_host(learner.host),
+        "host": _short_host(learner.host_name),
         "state": learner_state(learner, status),
         "step": count(learner.global_step),
         "tokens/s": rate(learner.tokens_per_second) if trains else "-",

@@ -5,6 +5,7 @@ Every field has a default, so that status files written by other releases can st
 """
 
 import json
+import math
 import os
 import time
 from collections.abc import Mapping
@@ -66,6 +67,11 @@ class LearnerStatus(Struct, kw_only=True):
     wire_format: str | None = None  # of its uploads
     sync_every: Annotated[float | None, _help("Steps between two of the learner's updates of a fragment.")] = None
     needed_bytes_per_second: Annotated[float | None, _help("Bandwidth needed, while its link limits merges.")] = None
+
+    @property
+    def host_name(self) -> str:
+        """The name of the learner's machine. ``host`` also has its process ID."""
+        return self.host.partition(",")[0]
 
     @property
     def is_connected(self) -> bool:
@@ -150,6 +156,14 @@ class Status(Struct, kw_only=True):
         lost += sum(row.tokens_lost for row in self.learners)
         return Tokens(merged, max(trained - merged - lost, 0), lost, self.tokens_undone)
 
+    @property
+    def training_loss(self) -> float | None:
+        """The mean of the last training losses, which the summary and the report show."""
+        # The loss of a learner that left long ago, or trained the original of a branch, describes an earlier model.
+        latest = [row for row in self.learners if row.learner_id in self.last_participants] or self.learners
+        losses = [row.loss for row in latest if row.loss is not None and math.isfinite(row.loss)]
+        return math.fsum(losses) / len(losses) if losses else None
+
     def __bool__(self) -> bool:
         return self != Status()
 
@@ -223,7 +237,7 @@ def learners_that_ended_here(path: Path) -> set[int]:
         status = as_status(json.loads(path.read_bytes()))
     except (OSError, ValueError, DiLoCoError):
         return set()
-    return {row.learner_id for row in status.learners if row.host == os.uname().nodename and not row.is_connected}
+    return {row.learner_id for row in status.learners if row.host_name == os.uname().nodename and not row.is_connected}
 
 
 def _is_running(pid: int) -> bool:
