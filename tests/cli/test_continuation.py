@@ -182,3 +182,10 @@ def test_refused_branch_writes_nothing(hf_diloco, run, tmp_path, source, target,
     code, _, error = hf_diloco("branch", tmp_path / source, tmp_path / target, "--at", step)
     assert (code, message in error) == (2, True), error
     assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_time_without_a_merge_outlasts_a_crash_but_not_a_stop(run):
+    write_status(run.status, {"state": "training", "seconds_since_merge": 5000.0})
+    assert Syncer(config_of(run), FaultyHub(), run).status()["seconds_since_merge"] >= 5000
+    assert start_and_stop(run).seconds_since_merge is None
+    assert Syncer(config_of(run), FaultyHub(), run).status()["seconds_since_merge"] < 5000

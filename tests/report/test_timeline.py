@@ -3,7 +3,10 @@
 import pytest
 from tapes import Fault, lines
 
+from hf_diloco.report.charts import details
+from hf_diloco.report.page import page
 from hf_diloco.report.timeline import Timeline
+from hf_diloco.storage.status_file import LearnerStatus, Status
 
 pytestmark = pytest.mark.fast
 
@@ -79,3 +82,50 @@ def test_long_run_keeps_an_even_sample_and_exact_totals(monkeypatch):
     assert [merge.at for merge in sampled.merges] == [merge.at for merge in whole.merges[::8]]
     for total in ("num_merges", "tokens", "bytes_received", "bytes_sent", "longest_gap_seconds", "incidents"):
         assert getattr(sampled, total) == getattr(whole, total)
+
+
+def with_learner_3(*later):
+    """Return the timeline of a run in which learner 1 is killed, and learner 3 is never merged."""
+    own = [{"learner_id": 3, **line} for line in ({"kind": "join", "seconds": 10, "incarnation": "slow"}, *later)]
+    return Timeline().read(sorted([*lines(3, 100, [KILLED]), *own], key=lambda line: line["seconds"]))
+
+
+def discarded(seconds, total):
+    return {"kind": "discarded", "seconds": seconds, "tokens_trained": total, "tokens_discarded": total}
+
+
+def test_report_ranks_incidents_by_lost_tokens_and_agrees_with_the_status():
+    evicted = {"kind": "leave", "seconds": 90, "reason": "evicted: slow", "evicted": True, "tokens_trained": 9000}
+    timeline = with_learner_3(discarded(50, 4000), discarded(80, 8000), discarded(81, 8000), evicted)
+    assert timeline.merges[45].tokens.lost == 4000
+    rows = [
+        LearnerStatus(learner_id=who, tokens_trained=lost, tokens_lost=lost, loss=2.5)
+        for who, lost in {0: 50, 1: 700, 3: 9000}.items()
+    ]
+    timeline.use_totals_of(Status(outer_step=101, total_steps=101, learners=rows))
+    losses = {one.what: one.tokens_lost for one in timeline.incidents}
+    assert losses == {"died": 700, "discarded steps": 8000, "was evicted": 1000, "lost unmerged steps": 50}
+    (drawn,) = details(timeline)[0].select_traces({"name": "lost"})
+    assert drawn.y[-1] == 9750
+
+    html = page(timeline, "run")
+    assert "Largest loss: 8,000 tokens.</b> At 0:00:40, learner 3 discarded steps" in html
+    assert "at step 101 of 101" in html
+    assert "<b>2.5000</b><p>last training loss" in html
+    assert html.index("<td>discarded steps") < html.index("<td>was evicted: slow") < html.index("<td>died")
+
+
+def test_tokens_that_a_reset_discards_are_not_blamed_on_the_link():
+    refusal = {"kind": "refusal", "seconds": 49, "reason": "NaN", "update_id": "slow/1", "start_over": True}
+    _, incident = with_learner_3(refusal, discarded(50, 4000)).incidents
+    assert (incident.what, incident.tokens_lost) == ("sent an invalid update", 4000)
+
+
+def test_learning_rates_are_drawn_if_the_tape_has_them():
+    tape = list(lines(2, 5))
+    assert len(details(Timeline().read(tape))) == 4
+    for line in tape:
+        for participant in line.get("participants", ()):
+            participant["learning_rate"] = 0.25 * (1 + participant["learner_id"])
+    figure = details(Timeline().read(tape))[1]
+    assert {curve.name: list(curve.y) for curve in figure.data} == {"lowest": [0.25], "highest": [0.5]}

@@ -30,6 +30,7 @@ _UNITS = ((3 * 86400, 86400, "days"), (3 * 3600, 3600, "hours"), (180, 60, "minu
 _MANY_FAULTS = 60  # from this number on, markers are smaller
 _MAX_LABELS = 8  # more would overlap, so they appear only on hover
 _LABEL_ROWS = 4
+_NUM_STEP_LABELS = 8
 _TOP, _BOTTOM, _GAP, _LABEL_HEIGHT = 40, 40, 60, 22  # pixels
 
 
@@ -95,9 +96,18 @@ def overview(timeline: Timeline) -> Figure:
     step = -(-len(ids) // 20)
     figure.update_yaxes(row=2, tickvals=list(range(0, len(ids), step)), ticktext=[str(one) for one in ids[::step]])
     figure.update_yaxes(row=3, rangemode="tozero")
+    _label_steps(figure, timeline, time)
     loss_legend = {**figure.layout.legend.to_plotly_json(), "y": figure.layout.yaxis.domain[1]}
     figure.update_layout(legend_y=figure.layout.yaxis2.domain[1], legend2=loss_legend)
     return figure
+
+
+def _label_steps(figure: Figure, timeline: Timeline, time: _TimeAxis) -> None:
+    """Show the global step below the loss, at equal intervals of time. It can fall, after a rollback."""
+    at = (np.arange(_NUM_STEP_LABELS) + 0.5) * timeline.end / _NUM_STEP_LABELS
+    steps = np.interp(at, _merges(timeline, "at"), _merges(timeline, "outer_step"))
+    labels = [f"step {step:,.0f}" for step in steps]
+    figure.update_xaxes(row=1, showticklabels=True, tickvals=time.place(at), ticktext=labels)
 
 
 def _updates(timeline: Timeline) -> Numbers:
@@ -224,7 +234,7 @@ def _add_legend_entry(figure: Figure, name: str, **style: Any) -> None:
 
 
 def details(timeline: Timeline) -> list[Figure]:
-    """Plot tokens, synchronization interval, staleness and bandwidth."""
+    """Plot tokens, learning rate, synchronization interval, staleness and bandwidth."""
     time = _TimeAxis(timeline)
     at = _merges(timeline, "at")
     tokens = _small_figure("Tokens", time)
@@ -232,27 +242,32 @@ def details(timeline: Timeline) -> list[Figure]:
     if timeline.tokens.undone:
         colors["undone"] = _STATES["away"][1]
     for name, color in colors.items():
-        values = [getattr(merge.tokens, name) for merge in timeline.merges]
-        _line(
-            tokens,
-            time,
-            time.mean(at, values),
-            name,
-            color,
-            width=0,
-            stackgroup="all",
-            stackgaps="interpolate",
-            showlegend=True,
-        )
+        # Show the totals at the end of each bin, so that the chart ends at the figures above it.
+        totals = [getattr(merge.tokens, name) for merge in timeline.merges] + [getattr(timeline.tokens, name)]
+        values = np.interp(time.edges[1:], [*at, timeline.end], totals, left=0)
+        _line(tokens, time, values, name, color, width=0, stackgroup="all", showlegend=True)
     interval = _small_figure("Steps between merges of a fragment (effective H)", time)
     _line(interval, time, time.mean(at, _merges(timeline, "sync_every")), "H", _TEAL)
     staleness = _small_figure("Staleness: steps until a learner applies a merge", time)
     _line(staleness, time, time.mean(at, _merges(timeline, "staleness")), "steps", _TEAL)
     network = _small_figure("Syncer bandwidth (bytes/s)", time)
     for name, color in (("received", _TEAL), ("sent", _ORANGE)):
-        totals = np.interp(time.edges, at, _merges(timeline, f"bytes_{name}"), left=0)
-        _line(network, time, np.diff(totals) / np.diff(time.edges), name, color, showlegend=True)
-    return [tokens, interval, staleness, network]
+        num_bytes = np.interp(time.edges, at, _merges(timeline, f"bytes_{name}"), left=0)
+        _line(network, time, np.diff(num_bytes) / np.diff(time.edges), name, color, showlegend=True)
+    return [tokens, *_learning_rate(timeline, time), interval, staleness, network]
+
+
+def _learning_rate(timeline: Timeline, time: _TimeAxis) -> list[Figure]:
+    """Plot the range of the merged learners' rates, unless the tape has none."""
+    lowest, highest = _merges(timeline, "learning_rates").T
+    if not np.isfinite(highest).any():
+        return []
+    figure = _small_figure("Learning rate", time)
+    for rates, name, color in ((lowest, "lowest", _ORANGE), (highest, "highest", _TEAL)):
+        values = _bridged(time.mean(_merges(timeline, "at"), rates), timeline, time)
+        _line(figure, time, values, name, color, showlegend=True)
+    figure.update_yaxes(tickformat=".1e")
+    return [figure]
 
 
 def _merges(timeline: Timeline, name: str) -> Numbers:

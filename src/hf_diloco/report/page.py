@@ -25,7 +25,12 @@ def page(timeline: Timeline, title: str) -> str:
     learner_ids = {span.learner_id for span in timeline.spans}
     injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
+    losses = {
+        "last training loss": timeline.training_loss,
+        "last evaluation loss": timeline.evaluations[-1][1] if timeline.evaluations else None,
+    }
     numbers = {
+        **{name: f"{loss:.4f}" for name, loss in losses.items() if loss is not None},
         "merges": f"{timeline.num_merges:,}",
         "longest time without a merge": seconds(timeline.longest_gap_seconds),
         "tokens merged": short(tokens.merged),
@@ -39,18 +44,22 @@ def page(timeline: Timeline, title: str) -> str:
     began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.timezone.utc)
     when = f"· started {began:%Y-%m-%d %H:%M} UTC" if timeline.began_at else "· simulated"
     of_total = f" of {timeline.total_steps:,}" if timeline.total_steps else ""
+    uptime = f" (the last syncer ran for {clock(timeline.syncer_seconds)})" if timeline.syncer_seconds else ""
+    ranked = sorted(timeline.incidents, key=lambda one: -round(one.tokens_lost))
     figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(timeline)]
     return Template(files(__package__).joinpath("page.html").read_text(encoding="utf-8")).substitute(
         title=escape(title),
         headline=f"{_plural(len(learner_ids), 'learner')}, {_plural(faults, 'fault')}, one model",
         subtitle=f"{escape(title)} · {state} at step {min(timeline.outer_step, timeline.total_steps or math.inf):,}"
-        f"{of_total} · {clock(timeline.end)} {when}",
+        f"{of_total} · trained for {clock(timeline.end)}{uptime} {when}",
+        largest_loss=_largest_loss(ranked),
         numbers="".join(f"<section><b>{value}</b><p>{name}</p></section>" for name, value in numbers.items()),
         timeline=f"<script>{get_plotlyjs()}</script>{_figure(charts.overview(timeline))}",
         details="".join(figures),
         coverage=_coverage(timeline.coverage),
-        incidents_note="Detection time is an upper bound, measured from the learner's last recorded activity.",
-        incidents=_table(timeline.incidents),
+        incidents_note="Ordered by lost tokens, and then by time. "
+        "Detection time is an upper bound, measured from the learner's last recorded activity.",
+        incidents=_table(ranked),
     )
 
 
@@ -79,17 +88,31 @@ def _coverage(datasets: Sequence[Coverage]) -> str:
 def _table(incidents: Sequence[Incident]) -> str:
     if not incidents:
         return "<p>None.</p>"
-    head = _row(("time", "process", "event"), ("detected within", "reconnected after", "merged again after"), "th")
+    numbers = ("tokens lost", "detected within", "reconnected after", "merged again after")
+    head = _row(("time", "process", "event"), numbers, "th")
     return f'<div class="scroll"><table>{head}{"".join(map(_incident, incidents))}</table></div>'
 
 
+def _largest_loss(ranked: Sequence[Incident]) -> str:
+    if not ranked or ranked[0].tokens_lost < 1:
+        return ""
+    at, who, what = _describe(ranked[0])
+    text = escape(f"At {at}, {who} {what}.")
+    return f'<p class="largest"><b>Largest loss: {ranked[0].tokens_lost:,.0f} tokens.</b> {text}</p>'
+
+
 def _incident(one: Incident) -> str:
+    lost = f"{one.tokens_lost:,.0f}" if one.tokens_lost >= 1 else "–"
+    durations = (one.noticed_seconds, one.back_seconds, one.merged_seconds)
+    return _row(_describe(one), [lost, *map(seconds, durations)])
+
+
+def _describe(one: Incident) -> tuple[str, str, str]:
     who = "syncer" if one.learner_id is None else f"learner {one.learner_id}"
     reason = display_name(one.reason) if one.what is IncidentKind.INJECTED else one.reason
     what = f"{one.what}: {reason}" if reason else one.what
     times = f" ({one.times} times)" if one.times > 1 else ""
-    durations = (one.noticed_seconds, one.back_seconds, one.merged_seconds)
-    return _row((clock(one.at), who, what + times), [seconds(duration) for duration in durations])
+    return clock(one.at), who, what + times
 
 
 def _row(texts: Iterable[str], numbers: Iterable[str], cell: str = "td") -> str:

@@ -34,8 +34,21 @@ class IncidentKind(str, Enum):
     INJECTED = "injected fault"
     WARNED = "warned"
     CONTINUED = "continued from a checkpoint"
+    EVICTED = "was evicted"
+    DISCARDED = "discarded steps"
+    OVERWRITTEN = "had steps overwritten"  # as the settings ask
+    UNMERGED = "lost unmerged steps"  # which only the status records
 
     __str__ = str.__str__
+
+
+_NOT_FAULTS = (
+    IncidentKind.WARNED,
+    IncidentKind.STOPPED,
+    IncidentKind.CONTINUED,
+    IncidentKind.OVERWRITTEN,
+    IncidentKind.UNMERGED,
+)
 
 
 @dataclass
@@ -50,11 +63,12 @@ class Incident:
     back_seconds: float | None = None  # until it reconnected
     merged_seconds: float | None = None  # until its next merge; for the syncer, until any merge
     times: int = 1  # consecutive occurrences
+    tokens_lost: float = 0.0
 
     @property
     def is_fault(self) -> bool:
         """Whether this is a failure or rejection, as opposed to a warning or a planned stop."""
-        return self.what not in (IncidentKind.WARNED, IncidentKind.STOPPED, IncidentKind.CONTINUED)
+        return self.what not in _NOT_FAULTS
 
 
 class StateSpan(NamedTuple):
@@ -77,6 +91,8 @@ class Merge(NamedTuple):
     bytes_received: int
     bytes_sent: int
     tokens: Tokens
+    outer_step: int = 0
+    learning_rates: tuple[float, float] = (math.nan, math.nan)  # the lowest and the highest
 
     @property
     def num_participants(self) -> int:
@@ -101,7 +117,14 @@ class _Process:
 
     trained: float = 0.0
     merged: float = 0.0
+    discarded: float = 0.0
     has_ended: bool = False
+    discarding: Incident | None = None  # to which further discarded tokens are added
+    disconnection: Incident | None = None  # loses the unmerged tokens, unless the process reconnects
+
+    @property
+    def unmerged(self) -> float:
+        return max(self.trained - self.merged - self.discarded, 0.0)
 
 
 @renamed(spells="spans")
@@ -138,6 +161,9 @@ class Timeline:
     _totals: Tokens | None = None  # from the status
     _corrections: Tokens = field(default=Tokens(0.0, 0.0, 0.0))  # what recoveries have changed in the processes' sums
     _recovered_by: int = 0  # the last syncer incarnation that is known to have had the run's parameters
+    training_loss: float | None = None  # the last one, from the status
+    syncer_seconds: float | None = None  # the uptime of the last syncer process, from the status
+    _overwrites: bool = False  # the run has on_arrival="overwrite"
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> Timeline:
         """Populate the timeline from tape events, given in chronological order."""
@@ -147,6 +173,7 @@ class Timeline:
             events.Extended: self._on_extended,
             events.Join: self._on_join,
             events.Leave: self._on_leave,
+            events.Discarded: self._on_discarded,
             events.Checkpoint: self._on_checkpoint,
             events.Finish: self._on_finish,
             events.Layout: self._on_layout,
@@ -167,6 +194,9 @@ class Timeline:
                 self.end = now
         for learner in self._learners.values():
             self._set_state(learner, "gone", self.end)
+        for process in self._processes.values():
+            if process.has_ended and process.disconnection is not None:
+                process.disconnection.tokens_lost = process.unmerged
         self.incidents.sort(key=lambda one: one.at)
         return self
 
@@ -177,19 +207,40 @@ class Timeline:
         self.total_steps = status.total_steps
         self.tokens_planned = status.tokens_planned
         self._totals = status.tokens
+        self.outer_step = status.outer_step
+        self.training_loss = status.training_loss
+        self.syncer_seconds = status.seconds
+        self._list_other_losses(status)
+
+    def _list_other_losses(self, status: Status) -> None:
+        """Add incidents for the lost tokens that no event on the tape explains."""
+        by_learner: dict[int | None, float] = {row.learner_id: row.tokens_lost for row in status.learners}
+        unexplained = status.tokens.lost
+        for incident in self.incidents:
+            unexplained -= incident.tokens_lost
+            if incident.learner_id in by_learner:
+                by_learner[incident.learner_id] -= incident.tokens_lost
+        for learner_id, num_tokens in sorted(by_learner.items(), key=lambda item: -item[1]):
+            lost = min(num_tokens, unexplained)
+            if lost >= 1:
+                reason = "at this time or earlier"
+                self.incidents.append(Incident(self.end, learner_id, IncidentKind.UNMERGED, reason, tokens_lost=lost))
+                unexplained -= lost
 
     @property
     def tokens(self) -> Tokens:
         """The number of merged, pending, lost and undone tokens so far."""
         if self._totals is not None:
             return self._totals
-        merged = 0.0
-        left = {True: 0.0, False: 0.0}
+        merged, pending, lost, undone = self._corrections
         for process in self._processes.values():
             merged += process.merged
-            left[process.has_ended] += process.trained - process.merged
-        corrections = self._corrections
-        return Tokens(merged + corrections.merged, left[False], left[True] + corrections.lost, corrections.undone)
+            lost += process.discarded
+            if process.has_ended:
+                lost += process.unmerged
+            else:
+                pending += process.unmerged
+        return Tokens(merged, pending, lost, undone)
 
     def _on_recovered(self, event: events.Recovered, now: float) -> None:
         for fork in event.ancestry.forks if event.ancestry else ():
@@ -197,6 +248,8 @@ class Timeline:
                 self._on_fork(fork, now)
         self._recovered_by = event.incarnation
         self._remove_merged(event.tokens_lost, lost=event.tokens_lost)
+        if self._outage is not None:
+            self._outage.tokens_lost += event.tokens_lost
         self.outer_step = event.outer_step
         self._merged_at_step = {index: one.adopted.outer_step for index, one in enumerate(event.fragments)}
 
@@ -208,6 +261,7 @@ class Timeline:
             removed = self.tokens.merged - fork.tokens_merged
             lost = max(removed, 0.0) if fork.kind == "restore" else 0.0
             self._remove_merged(removed, lost=lost, undone=fork.tokens_undone)
+            self.incidents[-1].tokens_lost = lost
 
     def _remove_merged(self, num_tokens: float, *, lost: float, undone: float = 0.0) -> None:
         before = self._corrections
@@ -217,6 +271,7 @@ class Timeline:
         self.total_steps = event.total_steps
 
     def _on_start(self, event: events.Start, now: float) -> None:
+        self._overwrites = event.config.get("on_arrival") == "overwrite"
         if self.began_at is None:
             self.began_at = event.time
         elif self._stopped_at is not None:
@@ -240,7 +295,9 @@ class Timeline:
             self._on_lost(learner, now, "its connection was replaced")
         is_same = learner.process == event.incarnation
         if learner.process and not is_same:
-            self._processes[learner.process].has_ended = True
+            previous = self._processes[learner.process]
+            previous.has_ended = True
+            previous.trained += max(event.tokens_lost - previous.unmerged, 0.0)  # its `Leave` may be missing
             if learner.state == "lost" and learner.incident is None:
                 self._on_lost(learner, learner.since, "while the syncer was down")
                 self.incidents[-1].noticed_seconds = None  # there was no syncer to detect it
@@ -256,22 +313,46 @@ class Timeline:
         learner.process = event.incarnation
         learner.last_seen = now
         self._processes[learner.process].has_ended = False
+        self._processes[learner.process].disconnection = None
+
+    def _on_discarded(self, event: events.Discarded, now: float) -> None:
+        process = self._processes[self._learner(event.learner_id).process]
+        num_tokens = event.tokens_discarded - process.discarded
+        if num_tokens <= 0:  # a restarted syncer has recorded them again
+            return
+        if process.discarding is None:
+            if self._overwrites:
+                what, reason = IncidentKind.OVERWRITTEN, "the run has --on-arrival overwrite"
+            else:
+                what, reason = IncidentKind.DISCARDED, "its updates missed their merges, as on a slow link"
+            process.discarding = Incident(now, event.learner_id, what, reason)
+            self.incidents.append(process.discarding)
+        process.discarding.tokens_lost += num_tokens
+        if process.discarding.what is IncidentKind.INVALID_UPDATE:  # later losses have another cause
+            process.discarding = None
+        process.discarded = event.tokens_discarded
+        process.trained = max(process.trained, event.tokens_trained)
 
     def _on_leave(self, event: events.Leave, now: float) -> None:
         learner = self._learner(event.learner_id)
-        if not event.for_good:
+        process = self._processes[learner.process]
+        process.trained = max(process.trained, event.tokens_trained)
+        if not event.for_good and not event.evicted:
             self._on_lost(learner, now, event.reason, preempted=bool(event.preempted))
             return
         self._set_state(learner, "gone", now)
-        self._processes[learner.process].has_ended = True
-        learner.incident = Incident(
-            now, learner.learner_id, IncidentKind.LEFT, event.reason
-        )  # listed only if it rejoins
+        process.has_ended = True
+        what = IncidentKind.EVICTED if event.evicted else IncidentKind.LEFT
+        learner.incident = Incident(now, learner.learner_id, what, event.reason.removeprefix("evicted: "))
+        process.disconnection = process.disconnection or learner.incident
+        if event.evicted:  # a learner that left is listed only if it rejoins
+            self.incidents.append(learner.incident)
 
     def _on_lost(self, learner: _Learner, at: float, reason: str, *, preempted: bool = False) -> None:
         noticed = max(at - learner.last_seen, 0.0)
         what = IncidentKind.PREEMPTED if preempted else IncidentKind.DIED
         learner.incident = Incident(at, learner.learner_id, what, reason, noticed_seconds=noticed)
+        self._processes[learner.process].disconnection = learner.incident
         self.incidents.append(learner.incident)
         self._set_state(learner, "lost", at)
 
@@ -306,6 +387,7 @@ class Timeline:
         for participant in event.participants:
             self._count(participant)
             learner = self._learner(participant.learner_id)
+            learner.process = learner.process or participant.incarnation  # its `Join` may be in a deleted part
             if learner.state == "recovering":
                 self._set_state(learner, "training", now)
                 if learner.incident:
@@ -331,6 +413,7 @@ class Timeline:
         self._last_merge_at = now
 
     def _add_sample(self, participants: list[events.Participant], interval: float, now: float) -> None:
+        rates = [one.learning_rate for one in participants if one.learning_rate is not None] or [math.nan]
         self.merges.append(
             Merge(
                 at=now,
@@ -341,6 +424,8 @@ class Timeline:
                 bytes_received=self.bytes_received,
                 bytes_sent=self.bytes_sent,
                 tokens=self.tokens,
+                outer_step=self.outer_step,
+                learning_rates=(min(rates), max(rates)),
             )
         )
         self._stalenesses.clear()
@@ -369,6 +454,8 @@ class Timeline:
         if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
             what = IncidentKind.INVALID_UPDATE if event.rejects_update else IncidentKind.REJECTED
             self._add_incident(Incident(now, event.learner_id, what, event.reason))
+            if event.start_over is True:
+                self._processes[self._learner(event.learner_id).process].discarding = self.incidents[-1]
 
     def _on_fault(self, event: events.Fault, now: float) -> None:
         self.incidents.append(Incident(now, event.learner_id, IncidentKind.INJECTED, event.fault))

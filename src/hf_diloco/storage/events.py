@@ -88,6 +88,7 @@ class Participant(Struct, kw_only=True):
     weight: float = 0.0
     norm: float = 0.0
     diverged_at: int | None = None  # see `messages.Update`
+    learning_rate: float | None = None
 
     @property
     def incarnation(self) -> str:
@@ -169,10 +170,22 @@ class Leave(Event, kw_only=True, tag="leave"):
     reason: str = ""
     for_good: bool = False  # it is not expected to rejoin
     preempted: bool | UnsetType = UNSET  # it shut down gracefully after a signal
+    evicted: bool | UnsetType = UNSET
+    tokens_trained: int = 0  # total of the process, as last reported
 
     def __post_init__(self) -> None:
         if self.preempted is UNSET:  # tapes of earlier releases record this only in the reason
             self.preempted = self.reason.startswith("told to stop")
+        if self.evicted is UNSET:
+            self.evicted = self.reason.startswith("evicted")
+
+
+class Discarded(Event, kw_only=True, tag="discarded"):
+    """Records that the global parameters have replaced unmerged steps of a learner."""
+
+    learner_id: int
+    tokens_trained: int  # total of the process
+    tokens_discarded: int  # likewise, averaged over the fragments
 
 
 class Evaluation(Event, kw_only=True, tag="evaluation"):

@@ -220,14 +220,20 @@ class RunCoordinator:
             goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
             self._remove(learner_id, goodbye)
 
-    def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
+    def _remove(self, learner_id: int, goodbye: ms.Goodbye, *, is_evicted: bool = False) -> None:
+        account = self.ledger.account(learner_id)
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
         logger.info("[syncer · step %d] Learner %d %s: %s", self.outer_step, learner_id, how, goodbye.reason)
         self._tape.record(
             events.Leave(
-                learner_id=learner_id, reason=goodbye.reason, for_good=goodbye.for_good, preempted=goodbye.preempted
+                learner_id=learner_id,
+                reason=goodbye.reason,
+                for_good=goodbye.for_good,
+                preempted=goodbye.preempted,
+                evicted=is_evicted,
+                tokens_trained=account.trained.get(account.incarnation, 0),
             )
         )
         self.evaluations.forget(learner_id)
@@ -248,7 +254,7 @@ class RunCoordinator:
         if goodbye := self.rounds.eviction(learner_id, self.evictions.reasons[learner_id]):
             self._refuse_evicted(learner_id)
             self.ledger.account(learner_id).has_ended = True
-            self._remove(learner_id, goodbye)
+            self._remove(learner_id, goodbye, is_evicted=True)
 
     def _refuse_evicted(self, learner_id: int) -> None:
         notice = eviction_notice(learner_id, self.evictions.reasons[learner_id])
@@ -267,7 +273,7 @@ class RunCoordinator:
                 if message.begins_evaluation:
                     self.evaluations.confirm(learner_id)
             case ms.Progress():
-                self.ledger.account(learner_id).report(message)
+                self._count_tokens(learner_id, message)
                 self._handle(learner_id, message)
                 self.evaluations.request_if_due(self.outer_step)
             case ms.DataReport():
@@ -326,6 +332,14 @@ class RunCoordinator:
             with contextlib.suppress(OSError):  # on a full disk, the eviction lasts until the syncer restarts
                 self.evictions.add(arrived.learner_id, verdict.reason)
             self._evict(arrived.learner_id)
+
+    def _count_tokens(self, learner_id: int, progress: ms.Progress) -> None:
+        account = self.ledger.account(learner_id)
+        discarded = progress.tokens_overwritten
+        if discarded > account.overwritten.get(account.incarnation, 0):
+            event = events.Discarded(learner_id=learner_id, tokens_trained=progress.tokens, tokens_discarded=discarded)
+            self._tape.record(event)
+        account.report(progress)
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
         if not 0 <= message.fragment_index < len(self.rounds.current):
