@@ -12,7 +12,7 @@ from hf_diloco.monitoring.formatting import brief_lines
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.loss_spikes import SpikeDetector
-from hf_diloco.protocol.syncer.member_states import Instruction
+from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import HeldFragment, Member
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
@@ -85,7 +85,13 @@ def test_missed_merges_are_explained_once(tmp_path, settings, changes, remedy):
 
 
 @pytest.mark.parametrize(
-    "changes", [{"linked": False}, {"finished": True}, {"num_held": 0}, {"step_seconds": 10 * STEP_SECONDS}]
+    "changes",
+    [
+        {"connection": Connection.ABSENT},
+        {"activity": Activity.FINISHED},
+        {"num_held": 0},
+        {"step_seconds": 10 * STEP_SECONDS},
+    ],
 )
 def test_learners_with_nothing_to_merge_or_with_faults_miss_no_merge(tmp_path, changes):
     run = Run(tmp_path)
