@@ -50,6 +50,12 @@ class SyncerUnreachableError(JoinError, ConnectionError):
     """The syncer did not respond before the timeout."""
 
 
+class UndeliveredWorkError(SyncerUnreachableError):
+    """The learner has finished training, but the syncer did not return in time to merge its last steps."""
+
+    exit_code = 75
+
+
 class AuthenticationError(JoinError, PermissionError):
     """The auth token is wrong, or the server's certificate does not match it."""
 

@@ -19,6 +19,8 @@ class ScriptedLearner:
     uploads = True
     has_peers = False
     has_failed = False
+    is_suspended = False
+    is_checkpoint_ahead = False
     run_key = ""
     ancestry = Ancestry()
     versions = ()  # no merge ever arrives
@@ -36,6 +38,7 @@ class ScriptedLearner:
         num_shards,
         resumed_at,
         resumed_from,
+        work_record,
         files,
         optimizer,
         link,
@@ -90,6 +93,9 @@ class ScriptedLearner:
             self.calls.append("restore")
             self._fill()
         return changed
+
+    def work_record(self):
+        return ""
 
     def take_save_wanted(self):
         return False

@@ -287,7 +287,7 @@ def test_rejoining_a_finished_run_raises(loop, start, monkeypatch):
         assert not diloco.step()
     syncer_thread.join(DEADLINE_SECONDS)
     assert diloco.holds_global
-    with pytest.raises(SyncerUnreachableError, match=r"the run at localhost:29600 has ended.*unset HF_DILOCO_SYNCER"):
+    with pytest.raises(SyncerUnreachableError, match=r"the run at localhost:29600 has ended.*one run per stage"):
         diloco.__enter__()
 
 

@@ -71,6 +71,7 @@ class _FinishedRun:
         self._check_merges()
         self._check_tokens()
         self._check_losses()
+        self._check_saved_steps()
         if self._world.scenario.data != "own" and not self._continues_lost_run:
             self._check_coverage()
         if self._run is self._world.main:
@@ -141,7 +142,6 @@ class _FinishedRun:
 
     def _check_merges(self) -> None:
         """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
-        steps = self._world.steps
         revived = set(range(self._run.first_mark))
         # A diverged learner shrinks the marks that it lacks. int4 rounds by up to a third, which can change their sign.
         may_be_negative = torch.zeros(len(self._fragments), NUM_MARKS, dtype=torch.bool)
@@ -154,7 +154,7 @@ class _FinishedRun:
                     revived |= _marks(values != 0)
                     if update.wire_format == "int4" and merge.shares.diverged_share < 1:
                         may_be_negative[merge.fragment_index] |= values > 0
-                    own = [mark for mark in marks if steps[mark].pid == steps[max(marks)].pid]
+                    own = [mark for mark in marks if self._first_pid(mark) == self._first_pid(max(marks))]
                     marks = set(sorted(own)[-update.steps :])
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
                 self._marks[merge.fragment_index].update(marks)
@@ -211,6 +211,31 @@ class _FinishedRun:
             if min(planned - tokens.merged, lost) > 0.15 * planned:
                 kind = "restored run" if run.has_had("restore") else "run"
                 expect("fewer tokens" in self._summary, f"summary: the {kind} hides {lost} tokens\n{self._summary}")
+
+    def _check_saved_steps(self) -> None:
+        """Check that each step in a checkpoint from which a learner has resumed is merged or reported as lost."""
+        run = self._run
+        if run.has_had("roll_back", "restore", "lose_run", "cut_power", "fill_disk"):  # these lose accounts too
+            return
+        rows = {row.learner_id: row for row in self._status.learners}
+        for script in run.learners.values():
+            if num_missing := self._tokens_missing(script.resumed_marks):
+                row = rows[script.learner_id]
+                expect(num_missing <= row.tokens_lost + 1, f"saved steps: {num_missing:g} tokens are missing: {row}")
+        has_discarded = any(row.tokens_overwritten for row in rows.values()) or self._world.scenario.has_bad_data
+        if set(run.faults) <= {"stop_run", "restart_in_outage", "join"} and not has_discarded:
+            num_missing = self._tokens_missing(run.safe_marks)
+            expect(not num_missing, f"saved steps: a stop or a restart has lost {num_missing:g} tokens")
+
+    def _tokens_missing(self, marks: set[int]) -> float:
+        missing = [mark for merged in self._marks for mark in marks if mark not in merged]
+        return sum(len(self._world.steps[mark].examples) for mark in missing) / len(self._marks)
+
+    def _first_pid(self, mark: int) -> int:
+        """Return the process that took a step or, if it continued others from a checkpoint, the first of those."""
+        pid = self._world.steps[mark].pid
+        scripts = [script for run in self._world.runs for script in run.learners.values()]
+        return next((script.continued_pids[pid] for script in scripts if pid in script.continued_pids), pid)
 
     def _tokens_in_model(self, pid: int | None = None) -> float:
         """Count the merged tokens of one process or of all, as the mean over the fragments."""

@@ -34,11 +34,13 @@ def _choose(world: World, services: list[Service]) -> Service:
     return service
 
 
-def _stop(world: World, services: list[Service]) -> None:
+def _stop(world: World, services: list[Service]) -> bool:
+    """Stop or kill processes. Return whether they had time to save."""
     grace_seconds = world.rng.choice([0, 30 * max(world.scenario.step_seconds, 1)])
     scheduler.note(f"  {'stopping' if grace_seconds else 'killing'} {', '.join(one.name for one in services)}")
     for service in services:
         service.stop(grace_seconds)
+    return grace_seconds > 0
 
 
 def _restart(world: World, run: Run) -> None:
@@ -124,6 +126,18 @@ def hang(world: World, run: Run) -> None:
     run.learners[_choose(world, list(run.learners))].pause_seconds = math.inf if is_permanent else 3 * _duration(world)
 
 
+def restart_in_outage(world: World, run: Run) -> None:
+    """Let the learners train without a syncer, and end their processes before it returns."""
+    run.syncer.stop()
+    num_steps = len(world.steps)
+    scheduler.sleep(world.rng.uniform(3, 40) * world.scenario.step_seconds)
+    is_graceful = _stop(world, list(run.learners))
+    # With several learners, the first to return may finish the run or leave the others' checkpoints behind.
+    if is_graceful and len(run.learners) == 1 and run.options["on_arrival"] == "carry":
+        run.safe_marks.update(range(num_steps, len(world.steps)))
+    run.start()
+
+
 def write_nan(world: World, run: Run) -> None:
     run.learners[_choose(world, list(run.learners))].num_faulty_steps = 1
 
@@ -147,6 +161,23 @@ def evict(world: World, run: Run) -> None:
 
 
 # Ways to continue a run
+
+
+def stop_run(world: World, run: Run) -> None:
+    """Stop the run with `hf-diloco stop`, and resume it."""
+    if not run.syncer.is_running or run.status().state != "training":
+        return
+    for service in (run.syncer, *run.learners):
+        service.disable_restarts()
+    running = [script for service, script in run.learners.items() if service.is_running]
+    try:
+        hf_diloco("stop", run.path, timeout_seconds=100 * max(world.scenario.step_seconds, 1))
+    except DiLoCoError as error:
+        if "has died" not in str(error):  # of an earlier fault
+            raise
+    if run.status().state == "stopped" and run.options["on_arrival"] == "carry":
+        run.safe_marks.update(mark for script in running for mark in script.marks)
+    run.start()
 
 
 def change_settings(world: World, run: Run) -> None:
@@ -315,8 +346,8 @@ def add_user_files(world: World, run: Run) -> None:
 
 
 _OF_PROCESSES = [kill, kill_everything, kill_at_write, cut_power, fill_disk, preempt, partition, freeze]
-_OF_LEARNERS = [hang, write_nan, join, leave, evict]
-_COMMANDS = [change_settings, reshard, branch, branch, roll_back, roll_back, roll_back, extend]
+_OF_LEARNERS = [hang, restart_in_outage, restart_in_outage, write_nan, join, leave, evict]
+_COMMANDS = [stop_run, stop_run, change_settings, reshard, branch, branch, roll_back, roll_back, roll_back, extend]
 _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
 
 

@@ -28,7 +28,7 @@ from hf_diloco import DiLoCoPlugin
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
-from hf_diloco.integrations.shared.position import resumed, run_position
+from hf_diloco.integrations.shared.position import checkpoint_position, resumed
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
@@ -90,6 +90,9 @@ class Script:
     num_faulty_steps: int = 0  # the next steps write NaN
     leaves: bool = False
     final_model: Marks | None = None
+    marks: list[int] = field(default_factory=list)  # of its latest process, and of those that this one continues
+    resumed_marks: set[int] = field(default_factory=set)  # its own, in the checkpoints with which it has joined
+    continued_pids: dict[int, int] = field(default_factory=dict)  # for a process that continues others, the first one
 
     def checkpoints(self) -> list[Path]:
         return sorted(self.output_dir.glob("checkpoint-*"), key=lambda path: int(path.name.rpartition("-")[2]))
@@ -107,11 +110,13 @@ class Script:
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
+            work_record=saved.get("work", ""),
             is_training=lambda _: True,
             source=None if self.scenario.data == "own" else partial(self._source, saved),
         )
         self.job.clocks.append(member.learner.clock)
         member.join()
+        self._on_joined(member, saved.get("marks", []))
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
         protect_checkpoints(SimpleNamespace(state=state, args=args), member)
         try:
@@ -124,6 +129,12 @@ class Script:
         finally:
             member.end()
         self.final_model = model if member.holds_global else None
+
+    def _on_joined(self, member: membership.Membership, saved_marks: list[int]) -> None:
+        self.resumed_marks.update(saved_marks)
+        self.marks = list(saved_marks) if member.learner._exchange.progress.continued else []
+        if self.marks:
+            self.continued_pids[current_process().pid] = self.steps[self.marks[0]].pid
 
     def _train(self, member: membership.Membership, model: Marks, state: TrainerState) -> None:
         while not member.has_ended:
@@ -151,6 +162,7 @@ class Script:
         with torch.enable_grad():  # all simulated threads share this flag
             model(torch.tensor(examples), len(self.steps), math.nan if self.num_faulty_steps else 1.0)
         self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
+        self.marks.append(len(self.steps))
         self.steps.append(Step(current_process().pid, examples, epoch))
 
     def _evaluate(self, member: membership.Membership) -> tuple[float, float]:
@@ -169,7 +181,7 @@ class Script:
         return model, TrainerState.load_from_json(checkpoints[-1] / "trainer_state.json")
 
     def _save(self, member: membership.Membership, model: Marks, state: TrainerState) -> str:
-        saved_position(state).update(run_position(member))
+        saved_position(state).update(checkpoint_position(member), marks=list(self.marks))
         path = self.output_dir / f"checkpoint-{state.global_step}"
         path.mkdir(parents=True, exist_ok=True)
         (path / "marks").write_bytes(b"".join(array.tobytes() for array in model.arrays))

@@ -39,6 +39,7 @@ _LAZY_MODULES = ("syncer.service", "syncer.shards.network")  # the commands impo
 # Polling ten times a second through steps of two minutes would take nearly all of the CPU time. These intervals are
 # therefore stretched to the given number of steps. No timeout or deadline is changed.
 _POLLING_STEPS = {
+    "cli.stop:_POLL_SECONDS": 1.0,
     "learner.exchange:_RECEIVE_SECONDS": 1.0,
     "learner.exchange:_PAUSE_SECONDS": 0.5,
     "links.sharded:_POLL_SECONDS": 1.0,
@@ -52,6 +53,7 @@ _POLLING_STEPS = {
     "syncer.service:_STOP_POLL_SECONDS": 1.0,
     "syncer.shards.service:POLL_SECONDS": 0.005,
     "syncer.shards.service:_IDLE_SECONDS": 1.0,
+    "syncer.suspension:_READ_EVERY_SECONDS": 1.0,
 }
 
 

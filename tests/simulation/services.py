@@ -16,7 +16,7 @@ from simulation.script import BadExampleError
 from simulation.seams import send_signal
 from simulation.threads import Event, Thread
 
-_COMMANDS = typer.main.get_command(make_app("syncer", "shard", "evict", "branch", "export"))
+_COMMANDS = typer.main.get_command(make_app("syncer", "shard", "stop", "evict", "branch", "export"))
 
 
 def hf_diloco(*words: object, **options: Any) -> int:
@@ -64,6 +64,9 @@ class Service:
     def terminate(self) -> None:
         if self.is_running:
             send_signal(self.process.pid, signal.SIGTERM)
+
+    def disable_restarts(self) -> None:
+        self._is_wanted = False
 
     def stop(self, grace_seconds: float = 0.0) -> None:
         """End the process, and do not restart it."""

@@ -83,6 +83,7 @@ class Run:
         self.first_mark = 0  # earlier steps belong to a run that was lost
         self.fresh_learner: Service | None = None  # after a lost run, the only one that is sure to be admitted
         self.faults: list[str] = []
+        self.safe_marks: set[int] = set()  # steps that a stop or a restart must not lose
         self.parent_tape: list[Event] = []  # of the run that this one was branched from
         self._extended_at = 0.0  # when a syncer last started with --extend
         self._port = 1000 * len(world.runs)

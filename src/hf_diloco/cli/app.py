@@ -52,6 +52,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "token": {"no_args_is_help": True},
     "shard": {"no_args_is_help": True},
     "status": {"no_args_is_help": True},
+    "stop": {"no_args_is_help": True},
     "evict": {"no_args_is_help": True},
     "branch": {"no_args_is_help": True},
     "report": {"no_args_is_help": True},

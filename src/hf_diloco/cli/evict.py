@@ -22,9 +22,7 @@ def evict(
 
     The learner saves a checkpoint and exits with code 78. The data of its unmerged steps is trained again.
     """
-    directory = RunDirectory(run_dir, create=False)
-    if not directory.has_run:
-        raise ConfigError(f"{directory.path} has no run. Pass the --run-dir of a run.")
+    directory = RunDirectory.of_run(run_dir)
     evictions = Evictions(directory.path)
     if undo and learner_id not in evictions.reasons:
         raise ConfigError(f"Learner {learner_id} is not evicted. Evicted learners: {sorted(evictions.reasons)}.")

@@ -6,10 +6,11 @@ import os
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
+from types import TracebackType
 from typing import Any
 
 from hf_diloco._deprecated import renamed_arguments
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, JoinError
 from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
@@ -49,7 +50,14 @@ def run(target: Target) -> None:
         raise
     except Exception as error:
         lifecycle.report_failure(error)  # the launcher may kill this rank before its exit handlers have finished
+        if isinstance(error, JoinError):
+            sys.excepthook = _print_without_traceback
         raise
+
+
+def _print_without_traceback(kind: type[BaseException], error: BaseException, _: TracebackType | None) -> None:
+    """Print an error of the run, such as an eviction. Its cause is not in the script, so a traceback only hides it."""
+    print(f"\n{kind.__name__}: {error}", file=sys.stderr, flush=True)  # a progress bar may have left its line open
 
 
 def _launch_in_process(module: Any) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import DiLoCoError, JoinError, SyncerUnreachableError
+from hf_diloco.errors import AuthenticationError, DiLoCoError, JoinError, SyncerUnreachableError, UndeliveredWorkError
 from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment
 from hf_diloco.launcher.learner import as_variables, attach_variable, start_learner
 from hf_diloco.launcher.outcome import local_save_warning
@@ -102,6 +102,7 @@ class JoinedLearner:
         self._num_stop_requests = 0
         self._has_seen_start = False  # the syncer has answered that it is loading its run
         self._status = Status()
+        self._token_error: AuthenticationError | None = None  # of the latest request for the status
         self._status_at = time.monotonic()
 
     def request_stop(self) -> None:
@@ -211,12 +212,21 @@ class JoinedLearner:
     def _follow_status(self, done: threading.Event) -> None:
         while not done.wait(_STATUS_EVERY_SECONDS):
             with contextlib.suppress(OSError, EOFError, ValueError, DiLoCoError):  # the learner reports outages
-                self._refresh_status()
+                self._token = read_token(self._connection.read_token())  # like a restarted learner
+                try:
+                    self._refresh_status()
+                    self._token_error = None
+                except AuthenticationError as error:
+                    self._token_error = error
 
     def _supervise(self, log: Path, reporter: Reporter, echo: Callable[[bytes], object]) -> JoinOutcome:
         reporter.message(f"Joining as learner {self._learner_id}: {describe_devices([self._launcher])}. Log: {log}")
         output = LogFollower(log)
-        worker = Worker(self._start(log), max_restarts=self._max_restarts, last_merged=self._progress)
+        child = self._start(log)
+        final_codes = NOT_ATTACHABLE, UndeliveredWorkError.exit_code
+        worker = Worker(
+            child, max_restarts=self._max_restarts, last_merged=self._progress, final_exit_codes=final_codes
+        )
         done = threading.Event()
         threading.Thread(target=self._follow_status, args=(done,), daemon=True).start()
         try:
@@ -228,6 +238,8 @@ class JoinedLearner:
                 echo(output.read())
                 if text:
                     reporter.message(text, worker.style)
+                if worker.awaits_restart and self._token_error is not None:
+                    worker.disable_restarts()
                 if worker.awaits_restart and self._syncer_is_gone():
                     worker.disable_restarts()
                     reporter.message("Not restarting: the syncer no longer responds. The run may have ended.", "red")
@@ -240,6 +252,12 @@ class JoinedLearner:
             reporter.message(local_save_warning(paths), "yellow")
         if self._num_stop_requests and worker.exit_code in (0, TERMINATED):
             return JoinOutcome.STOPPED
+        if worker.exit_code == 0 and child.was_suspended():
+            return JoinOutcome.STOPPED
+        if worker.exit_code == UndeliveredWorkError.exit_code:  # the exit code of NO_SYNCER may be set to 0
+            return JoinOutcome.FAILED
+        if worker.exit_code and self._token_error is not None:
+            raise self._token_error
         if worker.exit_code in (0, NOT_ATTACHABLE):
             return JoinOutcome.REFUSED if worker.exit_code else JoinOutcome.FINISHED
         return JoinOutcome.NO_SYNCER if self._syncer_is_gone() and not self._num_stop_requests else JoinOutcome.FAILED

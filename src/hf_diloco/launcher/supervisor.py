@@ -236,7 +236,7 @@ class Supervisor(abc.ABC):
                 shard.cancel()
             self._cancel_late_learners()
             self._check_while(lambda: not self._all_learners_exited())  # scripts may still evaluate and save
-        elif syncer.exit_code or not self._has_all_shards():
+        elif syncer.has_failed or not self._has_all_shards():
             self.reporter.message("The run cannot continue because a syncer process has exited.", "red")
 
     def _check_while(self, condition: Callable[[], bool]) -> None:

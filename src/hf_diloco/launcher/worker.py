@@ -116,6 +116,7 @@ class Worker:
         only_after_signals: Whether to restart the process only if it was killed by a signal.
         shown_errors: Errors that were already reported. Share it between workers to print each traceback only once.
         confirms_stop: Returns whether exit code 1 means a graceful stop rather than an error. Used for the syncer.
+        final_exit_codes: The exit codes after which the process is not restarted.
 
     Attributes:
         exit_code: The final exit code, or None while the worker is running or waiting for a restart.
@@ -132,6 +133,7 @@ class Worker:
         only_after_signals: bool = False,
         shown_errors: set[str] | None = None,
         confirms_stop: Callable[[], bool] = lambda: False,
+        final_exit_codes: Sequence[int] = (NOT_ATTACHABLE,),
     ) -> None:
         self.process = process
         self.name = process.name
@@ -140,6 +142,7 @@ class Worker:
         self.cancelled = False
         self.was_stopped = False
         self._confirms_stop = confirms_stop
+        self._final_exit_codes = final_exit_codes
         self._policy = RestartPolicy(max_restarts)
         self._last_merged = last_merged
         self._merged_before = last_merged()
@@ -208,7 +211,7 @@ class Worker:
         failure = self.process.failure()
         was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
         delay = None
-        if was_killed or not (self._only_after_signals or code == NOT_ATTACHABLE):
+        if was_killed or not (self._only_after_signals or code in self._final_exit_codes):
             before = self._merged_before
             self._merged_before = self._last_merged()
             error = failure.error or (meaning(code) if code == _USAGE_ERROR else None)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
+from collections.abc import Callable
 
 from hf_diloco.learner.agreement import Control
 from hf_diloco.learner.exchange import Exchange
@@ -31,7 +33,27 @@ class Drain:
     @property
     def is_complete(self) -> bool:
         """Whether all steps are merged, or none can be merged any more."""
-        return self._exchange.fatal is not None or not self._exchange.progress.unmerged_steps()
+        progress = self._exchange.progress
+        return self._exchange.fatal is not None or not progress.has_trained or not progress.unmerged_steps()
+
+    def waiter(self, seconds: float, is_signalled: Callable[[], bool]) -> Callable[[], Control]:
+        """Return a function that calls :meth:`poll` with a deadline in ``seconds``.
+
+        No SIGKILL follows ``hf-diloco stop``, so the time does not count while the syncer waits for this learner.
+        """
+        progress = self._exchange.progress
+        deadline = time.monotonic() + seconds
+
+        def poll() -> Control:
+            nonlocal deadline
+            now = time.monotonic()
+            is_awaited = progress.suspended_until is not None and now < progress.suspended_until
+            if is_awaited and progress.link.is_up and not is_signalled():
+                deadline = now + seconds
+                return self.poll(math.inf, math.inf)
+            return self.poll(deadline, math.inf)
+
+        return poll
 
     def poll(self, deadline: float, patience_seconds: float) -> Control:
         """Request the merges. Return ``DONE`` at ``deadline``, or if nothing has moved for ``patience_seconds``."""

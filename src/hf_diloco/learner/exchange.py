@@ -24,7 +24,7 @@ from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import BufferRecycler
-from hf_diloco.data.leases.cursor import DataCursor
+from hf_diloco.data.leases.cursor import DataCursor, SavedRecords
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
 from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.constants import ConstantsClient
@@ -36,6 +36,7 @@ from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, P
 from hf_diloco.protocol.learner.state import Action, LearnerState, Operation
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.saved_work import SavedWork
 
 logger = logging.getLogger(__name__)
 
@@ -234,6 +235,12 @@ class Exchange:
     def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
         with self._changed:
             return self.progress.final_messages(reason, preempted=preempted)
+
+    def saved_work(self) -> tuple[SavedWork, SavedRecords | None]:
+        """Return the counters and the data records for a checkpoint."""
+        with self._changed:
+            work = self.progress.saved_work()
+            return work, self.data.cursor.saved(work.trained.steps) if self.data else None
 
     def metrics(self) -> dict[str, float]:
         """Return the metrics from :meth:`LearnerState.metrics`, plus the number of payload bytes sent and received."""

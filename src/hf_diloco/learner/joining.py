@@ -133,9 +133,8 @@ class JoinTimeout:
         if self._address in _ended_at and seconds > min(self._timeout_seconds, _AFTER_THE_END_SECONDS):
             raise SyncerUnreachableError(
                 f"the run at {self._address} has ended, and no new run started there within {seconds:.0f} s (last "
-                f"error: {error}). The final model is in the run directory, under `model`. To continue without a "
-                "syncer, unset HF_DILOCO_SYNCER and create a new callback or DiLoCo(...). To join a new run, start "
-                "its syncer first. With `hf-diloco launch`, start one run per stage."
+                f"error: {error}). A run covers one stage of training, so start one run per stage. The next stage can "
+                "load the final model from `model` in the run directory."
             )
         limit = self._timeout_seconds if progress.welcome is None else self._lost_timeout_seconds
         if seconds <= limit:

@@ -23,7 +23,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
-from hf_diloco.errors import DiLoCoWarning, UnsupportedError
+from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data.client import DataClient
@@ -32,6 +32,7 @@ from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.rank import Rank, never
+from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
@@ -68,6 +69,7 @@ class Leader(Rank):
         data: A description of the training set, if the syncer distributes the data.
         bookmark: The position in a stream of shards that the checkpoint holds. A new run starts there.
         resumed_from: The run key that the checkpoint holds.
+        work_record: The result of :meth:`work_record` in the learner's last checkpoint.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class Leader(Rank):
         data: DataSpec | None = None,
         bookmark: str = "",
         resumed_from: str = "",
+        work_record: str = "",
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
@@ -95,6 +98,8 @@ class Leader(Rank):
         self._changed_files: dict[str, bytes] = {}
         self._data_spec = data
         self._incarnation = uuid.uuid4().hex[:12]
+        self._saved = WorkRecord.parse(work_record)
+        self._stepped_at = time.monotonic()
         hello = ms.Hello(
             incarnation=self._incarnation,
             host=f"{socket.gethostname()}, pid {os.getpid()}",
@@ -111,6 +116,7 @@ class Leader(Rank):
             bookmark=bookmark,
             resumed_at=resumed_at,
             run_key=resumed_from,
+            saved_work=self._saved.offer(parameters, data) if self._saved else None,
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
@@ -161,9 +167,14 @@ class Leader(Rank):
         self._ranks.share(json.dumps(begins_midway).encode())
         if begins_midway:
             self._begin_midway()
-        check_healed(exchange, self._parameters)
+        continued = exchange.progress.continued
+        if continued is None:
+            check_healed(exchange, self._parameters)
         if self._data_spec is not None and self.data_plan is not None:
-            exchange.distribute(DataCursor(self.learner_id, self._data_spec, self.data_plan))
+            cursor = DataCursor(self.learner_id, self._data_spec, self.data_plan)
+            if continued is not None and self._saved is not None and self._saved.data is not None:
+                cursor.restore(self._saved.data, continued.trained.steps)
+            exchange.distribute(cursor)
         exchange.begin()
         logger.info("[learner %d · step %d] training with %s", self.learner_id, self.global_step, self._plugin.syncer)
         return True
@@ -209,7 +220,7 @@ class Leader(Rank):
             LearnerRefusedError: Another process has replaced this learner.
             UnsupportedError: The optimizer overwrites the merged updates.
         """
-        began_at = time.monotonic()
+        began_at = self._stepped_at = time.monotonic()
         exchange = self._exchange
         progress = self._exchange.progress
         if seen := self._overwrite_check.after_step():
@@ -258,11 +269,28 @@ class Leader(Rank):
     def _waits_for_data(self, log: WaitLog) -> Control:
         link = self._exchange.progress.link
         self._exchange.check()
-        is_lost = not link.is_up and time.monotonic() - link.down_since > self._plugin.lost_timeout_seconds
+        is_lost = self._seconds_without_syncer() > self._plugin.lost_timeout_seconds
         if self._is_over or self.interrupted or is_lost:
             return Control.ABORT
         log.waiting_for("the other learners to finish their data" if link.is_up else "the syncer to lease data")
         return Control.DONE if self.data.poll() else Control.CONTINUE
+
+    def _seconds_without_syncer(self) -> float:
+        """Return how long the learner has waited for the syncer. The time in which it kept training does not count."""
+        link = self._exchange.progress.link
+        return 0.0 if link.is_up else time.monotonic() - max(link.down_since, self._stepped_at)
+
+    @property
+    def is_suspended(self) -> bool:
+        return self._exchange.progress.suspended_until is not None
+
+    @property
+    def is_checkpoint_ahead(self) -> bool:
+        return self._exchange.progress.is_checkpoint_ahead
+
+    def work_record(self) -> str:
+        parameters = None if self._holds_published else self._parameters
+        return WorkRecord.create(*self._exchange.saved_work(), parameters).text()
 
     @property
     def uploads(self) -> bool:
@@ -377,6 +405,9 @@ class Leader(Rank):
         Returns:
             True on success. False if the learner was interrupted, or if the syncer was unreachable for
             ``lost_timeout_seconds``, which also emits a warning. In both cases the model keeps its local parameters.
+
+        Raises:
+            UndeliveredWorkError: The syncer was unreachable for that long, and some steps are not merged.
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
@@ -403,8 +434,14 @@ class Leader(Rank):
             send_statistics(exchange, self._parameters)
             exchange.send(report, _EMPTY)  # stays ordered after the statistics
         self._final_wait.waiting_for("the final merges" if progress.link.is_up else "a new connection to the syncer")
-        away_seconds = 0.0 if progress.link.is_up else time.monotonic() - progress.link.down_since
+        away_seconds = self._seconds_without_syncer()
         if away_seconds > self._plugin.lost_timeout_seconds:
+            if num_steps := progress.unmerged_steps():
+                raise UndeliveredWorkError(
+                    f"The last {num_steps:,} steps of learner {self.learner_id} are not merged, because the syncer at "
+                    f"{self._plugin.syncer} did not return within {away_seconds:.0f} s. To merge them, start the "
+                    "syncer again, and restart this learner from its last checkpoint (resume_from_checkpoint)."
+                )
             warnings.warn(
                 f"The syncer at {self._plugin.syncer} was unreachable for {away_seconds:.0f} s, so the model keeps "
                 "this learner's local parameters. Run `hf-diloco export` on the syncer's machine to get the global "
@@ -424,7 +461,7 @@ class Leader(Rank):
         """
         self._flush()
         self._drain = Drain(self.learner_id, self._exchange, reason, preempted=True)
-        self._until(partial(self._drain.poll, time.monotonic() + seconds, math.inf))
+        self._until(self._drain.waiter(seconds, self._interrupted))
         return self._ranks.start_vote([self._drain.is_complete])()[0]
 
     @renamed_arguments(for_good="permanently")

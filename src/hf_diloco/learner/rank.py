@@ -66,6 +66,7 @@ class Rank(ABC):
         self._interrupted: Callable[[], bool] = never
         self._was_interrupted = False
         self._starts_over = self._evaluates = False
+        self._holds_published = False  # within `published`
         self._checksums: dict[str, int] = {}  # by parameter name, after the last restore
 
     @property
@@ -96,7 +97,21 @@ class Rank(ABC):
     @property
     def interrupted(self) -> bool:
         """Whether a stop was requested. In a multi-process learner, this covers all ranks as of the previous step."""
-        return self._was_interrupted or (self._ranks.size == 1 and self._interrupted())
+        return self._was_interrupted or (self._ranks.size == 1 and (self._interrupted() or self.is_suspended))
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether ``hf-diloco stop`` is stopping the run. Only rank 0 knows this."""
+        return False
+
+    @property
+    def is_checkpoint_ahead(self) -> bool:
+        """Whether the learner's last checkpoint held steps that the run lacked. Only rank 0 knows this."""
+        return False
+
+    def work_record(self) -> str:
+        """Return the text with which a checkpoint that is saved now describes its steps. Only rank 0 has one."""
+        return ""
 
     def starts_over(self) -> bool:
         """Return whether the model was reset since the last call because the syncer kept rejecting its updates."""
@@ -119,9 +134,11 @@ class Rank(ABC):
             copies = [(copy, stash.put(copy)) for copy in self._parameters.copies()]
             local = [self._set_aside(fragment, stash) for fragment in self._fragments]
             self._write(self._value, self._parameters.write_)
+            self._holds_published = True
             try:
                 yield
             finally:
+                self._holds_published = False
                 self._write(lambda index: local[index](), self._parameters.write_)
                 for copy, load in copies:
                     copy.copy_(load())
@@ -176,7 +193,7 @@ class Rank(ABC):
 
     def _boundary(self, plan: Plan) -> Plan:
         """Synchronize the plan for this step across all ranks, then execute its operations."""
-        plan.interrupted = self._interrupted()
+        plan.interrupted = self._interrupted() or self.is_suspended
         if self._parameters.repeats_batch:
             plan.tokens = 0
         agreed = self._ranks.agree(plan)

@@ -150,6 +150,10 @@ class Child:
         """Return the paths to which the command has saved local parameters since it was last started."""
         return lifecycle.local_saves(lifecycle.read(self._events))
 
+    def was_suspended(self) -> bool:
+        """Return whether `hf-diloco stop` has interrupted the command since it was last started."""
+        return any(event.kind is lifecycle.EventKind.SUSPENDED for event in lifecycle.read(self._events))
+
     def prepare_restart(self) -> None:
         """Pre-start a standby process to speed up the next restart, if one is configured and not yet running."""
         if self._standby_command and not self._standby:

@@ -57,6 +57,7 @@ class EventKind(enum.IntEnum):
     HUNG = 9  # the guard is about to kill the learner for lack of progress
     RAISED = 10  # describes the exception that is ending the process
     RANK_KILLED = 11  # describes the signal that ended a rank, which only its launcher knows
+    SUSPENDED = 12  # the learner exits before the end of training, because of `hf-diloco stop`
 
 
 FAILURES = (EventKind.FAILED, EventKind.DISRUPTED, EventKind.LOST_RANK)

@@ -63,6 +63,10 @@ class Ancestry(NamedTuple):
         rollback = self.last("rollback")
         return self.run_id and f"{self.run_id}/{rollback.incarnation if rollback else 0}/{length}"
 
+    def is_current(self, run_key: str) -> bool:
+        """Return whether a run key is from this run since its last rollback, whatever its length was."""
+        return bool(run_key) and run_key.rpartition("/")[0] == self.run_key(0).rpartition("/")[0]
+
     def relation(self, run_key: str, global_step: int) -> Relation:
         """Classify a learner's checkpoint by the run key and the global step that it was saved with."""
         run_id, _, rest = run_key.partition("/")

@@ -13,6 +13,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.spans import Spans
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
+from hf_diloco.protocol.saved_work import SavedWork, Work
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
 
@@ -66,6 +67,12 @@ class Hello:
     resumed_at: int = 0  # the global step of its checkpoint
     run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
     kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
+    saved_work: SavedWork | None = None  # of its checkpoint, until it has received global parameters
+
+    @property
+    def continues_checkpoint(self) -> bool:
+        """Whether the syncer has given this process the id of the one that saved its checkpoint."""
+        return self.saved_work is not None and self.saved_work.incarnation == self.incarnation
 
     @property
     def arrivals(self) -> list[list[int]]:
@@ -279,6 +286,13 @@ class Welcome:
 
 
 @dataclass(frozen=True, kw_only=True)
+class CheckpointAhead:
+    """Tells a joining learner that its checkpoint holds steps that the run lacks. It precedes all publications."""
+
+    accounted: tuple[Work, ...] = ()  # by fragment, the work that is already merged; empty if the rest is lost
+
+
+@dataclass(frozen=True, kw_only=True)
 class SendValues:
     """Requests the initial parameters from the first learner."""
 
@@ -388,6 +402,13 @@ class Stop:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Suspend:
+    """Tells a learner to merge its steps, save a checkpoint and exit, because the run is stopped before its end."""
+
+    seconds: float  # for which the syncer still merges updates
+
+
+@dataclass(frozen=True, kw_only=True)
 class TrainUntil:
     """Tells a learner in a replay to pause after ``steps`` inner steps until it receives the next ``TrainUntil``."""
 
@@ -458,7 +479,7 @@ Message = (
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
     | TrainedExamples
     | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
-    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice
+    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl
 )  # fmt: skip
 

@@ -143,6 +143,9 @@ class Recording:
                 self.ends = f"the run's length was changed (line {number})"
                 self.is_complete = False
                 break
+            if isinstance(event, events.Join) and event.continues_checkpoint:
+                self.ends = f"learner {event.learner_id} brought unmerged steps from a checkpoint (line {number})"
+                break
             seen.add(type(event))
             try:
                 if handle := handlers.get(type(event)):

@@ -65,6 +65,12 @@ class Join(Event, kw_only=True, tag="join"):
     host: str = ""
     tokens_lost: int = 0  # lost when its previous process exited
     held: list[list[int]] = field(default_factory=list)  # per fragment: version (two numbers) and inner step
+    saved_tokens: dict[str, int] = field(default_factory=dict)  # the total in its checkpoint, by the saving process
+
+    @property
+    def continues_checkpoint(self) -> bool:
+        """Whether a new process has taken over the id and the unmerged steps of the one that saved its checkpoint."""
+        return self.incarnation in self.saved_tokens
 
 
 class Begin(Event, kw_only=True, tag="begin"):

@@ -91,6 +91,14 @@ class RunDirectory:
         elif not self.path.is_dir():
             raise ConfigError(f"There is no run directory {self.path}. Pass the --run-dir of a run.")
 
+    @classmethod
+    def of_run(cls, path: str | Path) -> RunDirectory:
+        """Open the directory of an existing run. Raise ``ConfigError`` if it holds none."""
+        directory = cls(path, create=False)
+        if not directory.has_run:
+            raise ConfigError(f"{directory.path} has no run. Pass the --run-dir of a run.")
+        return directory
+
     def _create(self) -> None:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
         own += [self.status, self.address, self.advertised, self.mirror_position, self.path / "run-id"]
@@ -153,6 +161,21 @@ class RunDirectory:
             os.close(descriptor)
             raise
         self._lock_descriptor = descriptor
+
+    def is_in_use(self) -> bool:
+        """Return whether a syncer is using the directory."""
+        try:
+            descriptor = os.open(self._lock, os.O_RDWR | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return False
+        try:
+            if not self._acquire(descriptor):
+                return True
+            with contextlib.suppress(OSError):  # the file system may not support locks
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
+            return False
+        finally:
+            os.close(descriptor)
 
     def _acquire(self, descriptor: int) -> bool:
         try:

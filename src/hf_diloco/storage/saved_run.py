@@ -387,6 +387,7 @@ class History:
     is_running: bool = False  # the last syncer did not shut down
     ancestry: Ancestry = field(default_factory=Ancestry)
     lost_until: int = 0  # see Facts
+    resumed_joins: list[events.Join] = field(default_factory=list)  # those that reported the tokens of a checkpoint
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -401,6 +402,8 @@ class History:
                     self.known_learners.add(event.learner_id)
                     self.gone_learners.discard(event.learner_id)
                     self.processes[event.learner_id] = event.incarnation
+                    if event.saved_tokens:
+                        self.resumed_joins.append(event)
                 case events.Leave(for_good=True):
                     self.known_learners.discard(event.learner_id)
                     self.gone_learners.add(event.learner_id)

@@ -40,6 +40,7 @@ from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
 from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
+from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
 from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
@@ -180,7 +181,14 @@ class RunCoordinator:
         if learner_id in self.evictions.reasons:
             self._refuse_evicted(learner_id)
             return
-        tokens_lost = self.ledger.account(learner_id).begin(hello)
+        account = self.ledger.account(learner_id)
+        num_records = self.data.num_records(learner_id)
+        decision = decide_on_checkpoint(hello, account, self.rounds, self.ancestry, self.state.merged, num_records)
+        hello = replace(hello, saved_work=decision.saved)
+        if decision.saved and decision.accounted:
+            hello = replace(hello, incarnation=decision.saved.incarnation)
+            logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
+        tokens_lost = account.begin(hello)
         if self.rounds.phase == "finished":  # it only fetches the final parameters
             self.ledger.end()
         lost = f" Its previous process lost at least {tokens_lost:,} unmerged tokens." if tokens_lost else ""
@@ -192,6 +200,7 @@ class RunCoordinator:
                 host=hello.host,
                 tokens_lost=tokens_lost,
                 held=hello.arrivals,
+                saved_tokens={decision.saved.incarnation: decision.saved.trained.tokens} if decision.saved else {},
             )
         )
         plan = self.data.join(learner_id, hello, has_started=self.rounds.started)
@@ -207,7 +216,10 @@ class RunCoordinator:
         run_key = self.ancestry.run_key(self.run_spec.num_epochs or welcome.total_steps)
         welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         self._links.send(to_welcome, welcome)
-        if warning := checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step):
+        if decision.accounted or decision.warning:
+            self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))
+        of_other_run = checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step)
+        if warning := of_other_run or decision.warning:
             self._tape.warn(warning, [learner_id])
             self._links.send([learner_id], ms.Notice(text=warning))
         self._shards.open_session(learner_id)
@@ -353,6 +365,10 @@ class RunCoordinator:
 
     def _handle(self, learner_id: int, message: ms.Message) -> None:
         self._perform(self.rounds.handle(learner_id, message, time.monotonic()))
+
+    def suspend(self, deadline: float) -> None:
+        """Have all learners merge their steps and exit by ``deadline``, without ending the run."""
+        self._perform(self.rounds.suspend(deadline, time.monotonic()))
 
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""

@@ -23,6 +23,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
 from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.status_file import write_status
+from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_directory import export_model, run_facts
 from hf_diloco.syncer.history.extension import longer_spec
@@ -36,6 +37,7 @@ from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
 from hf_diloco.syncer.status.bottleneck import ProcessLoad
 from hf_diloco.syncer.status.builder import SyncerProcess, build_status
+from hf_diloco.syncer.suspension import Suspension
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +79,7 @@ class Syncer:
         self._directory = run_directory
         self._stopping = threading.Event()
         self._num_stops = 0
+        self._suspension = Suspension(StopRequest(run_directory.path))
         self._start = time.monotonic()
         self._resumption = Resumption(config, run_directory, go_back_to, skip_data=skip_data)
         saved, history = self._resumption.saved, self._resumption.history
@@ -265,6 +268,8 @@ class Syncer:
             self._advance(event)
             if self.phase is Phase.RUNNING:
                 self._run.poll_checkpoints(time.monotonic())
+            if self._suspension.poll(self._run if self.phase is Phase.RUNNING else None, self._tape, time.monotonic()):
+                self._stopping.set()
 
     def _handle_backlog(self) -> None:
         """Handle the events that are already queued, such as the last reports of learners that have just exited."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from hf_diloco.core.spans import Spans, SpanSet, size_of
 from hf_diloco.data.leases.file_stock import FileStock
@@ -30,6 +31,15 @@ _MIN_LEAD_STEPS = 4
 _FIRST_LEAD_STEPS = 16
 _MAX_LEAD_STEPS = 1024
 _POLL_SECONDS = 0.1  # between requests of a learner that is out of data
+
+
+class SavedRecords(NamedTuple):
+    """The data of a learner's unmerged steps, as stored in its checkpoint."""
+
+    dataset: str
+    first_record: int
+    records: tuple[StepData, ...]
+    epoch_ends: tuple[int, ...]
 
 
 class DataCursor:
@@ -87,6 +97,18 @@ class DataCursor:
     def bookmark(self) -> str:
         """The run's latest known position in a stream of files, or an empty string."""
         return "\n".join(self._bookmark).strip()
+
+    def saved(self, num_steps: int) -> SavedRecords:
+        """Return the unresolved records of the first ``num_steps`` steps, without what only a replay needs."""
+        records = tuple(record._replace(allotments=()) for record in self._records if record.step <= num_steps)
+        return SavedRecords(self.spec.dataset, self._first_record, records, self._epoch_ends)
+
+    def restore(self, saved: SavedRecords, num_steps: int) -> None:
+        """Continue the records of the process that returned them from :meth:`saved`."""
+        self.num_steps = num_steps
+        self._records = list(saved.records)
+        self._first_record = self._num_sent = self._num_confirmed = saved.first_record
+        self._epoch_ends = max(self._epoch_ends, saved.epoch_ends, key=len)
 
     def link_up(self) -> None:
         """Reset the request state after connecting, since messages may have been lost or the syncer restarted."""

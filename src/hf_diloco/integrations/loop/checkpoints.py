@@ -18,7 +18,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.position import relation_of, set_aside, shared_with_parent_error
+from hf_diloco.integrations.shared.position import keep_unmerged, relation_of, set_aside, shared_with_parent_error
 from hf_diloco.integrations.shared.refusals import reject, say
 from hf_diloco.integrations.shared.results import locked, replacing
 from hf_diloco.integrations.shared.saves import shares_directory, unguarded
@@ -122,6 +122,8 @@ class LoopCheckpoints:
         for checkpoint in list(directory.glob("*")) if directory else ():
             own = states.own_state(checkpoint, self.learner_id)
             saved = _read(own / states.STATE_FILE)
+            if checkpoint == loaded and member.learner.is_checkpoint_ahead:
+                keep_unmerged(checkpoint, saved)
             relation = relation_of(saved, member)
             is_in_the_way = checkpoint != loaded and saved.get("global_step", 0) > member.learner.global_step
             if relation is Relation.UNDONE or (relation is Relation.FOREIGN and is_in_the_way):

@@ -20,7 +20,7 @@ from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
-from hf_diloco.integrations.shared.position import forget_rolled_back, resumed, run_position
+from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
@@ -71,6 +71,7 @@ class LoopSession:
             steps_from_epochs=setup.length.num_epochs is not None or setup.length.is_inferred,
             resumed_at=state.get("global_step", 0),
             resumed_from=str(state.get("run_key", "")),
+            work_record=str(state.get("work", "")),
             processing_class=setup.processing_class,
             optimizer=setup.optimizer,
             scheduler=setup.scheduler,
@@ -103,10 +104,11 @@ class LoopSession:
         assert learner_id is not None
         reseed(dataloader, data_seed(self._order["seed"], learner_id, self._order["from_step"]))
 
-    def state_dict(self) -> dict[str, int]:
+    def state_dict(self, *, is_saving: bool = True) -> dict[str, int]:
         """Return the data seed, the data position and the global step, for checkpointing."""
         epoch = {"epoch": self.data.resume_epoch} if self.data else {}
-        return {**self._order, **run_position(self.member), **epoch}
+        position = checkpoint_position(self.member) if is_saving else run_position(self.member)
+        return {**self._order, **position, **epoch}
 
     def step(self, loss: float | torch.Tensor | None) -> bool:
         """Synchronize the fragments that are due after a training batch. Returns False if training is over."""

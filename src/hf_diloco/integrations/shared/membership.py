@@ -70,6 +70,7 @@ class Membership:
         steps_from_epochs: Whether ``total_steps`` was computed from a number of epochs over this learner's data.
         resumed_at: The step of the checkpoint that the model was loaded from, or 0.
         resumed_from: The run key that this checkpoint holds, if any.
+        work_record: The description of unmerged steps in the learner's last checkpoint, if any.
         processing_class: The tokenizer or processor to export.
         optimizer: The inner optimizer.
         scheduler: The learning rate scheduler, which is kept synchronized with the global step.
@@ -91,6 +92,7 @@ class Membership:
         steps_from_epochs: bool = False,
         resumed_at: int = 0,
         resumed_from: str = "",
+        work_record: str = "",
         processing_class: Any = None,
         optimizer: Any = None,
         scheduler: Any = None,
@@ -131,6 +133,7 @@ class Membership:
                 num_shards=num_shards_of(plugin),
                 resumed_at=resumed_at,
                 resumed_from=resumed_from,
+                work_record=work_record,
                 files=files,
                 optimizer=self._optimizer,
                 link=link,

@@ -2,7 +2,7 @@
 
 A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key``, the ``from_step`` at
 which it first joined and, if the data is distributed, ``position`` and ``bookmark``. One from plain training has
-``global_step``, and either ``epochs_done`` or ``num_ranks``.
+``global_step``, and either ``epochs_done`` or ``num_ranks``. ``work`` is described in ``learner.work_record``.
 """
 
 from __future__ import annotations
@@ -28,9 +28,14 @@ GONE_BACK = "_gone-back"  # Trainer does not upload names that start with an und
 
 
 def run_position(member: Membership) -> dict[str, Any]:
-    """Return the position in the run for a checkpoint that is saved now."""
+    """Return the learner's current position in the run."""
     position = {"position": member.feed.progress, "bookmark": member.feed.bookmark} if member.feed else {}
     return {"global_step": member.learner.global_step, "run_key": member.learner.run_key, **position}
+
+
+def checkpoint_position(member: Membership) -> dict[str, Any]:
+    """Return :func:`run_position` and the unmerged steps. This may read the whole model, so call it only to save."""
+    return {**run_position(member), "work": member.learner.work_record()}
 
 
 def resumed(source: Source, saved: Mapping[str, Any], num_epochs: float | None, phases: tuple[int, int]) -> Source:
@@ -89,6 +94,19 @@ def keep_copy(checkpoint: Path, saved: Mapping[str, Any]) -> None:
     if not target.exists():
         link_tree(checkpoint, target)
         logger.info("%s belongs to another run. A copy is kept in %s.", checkpoint, target)
+
+
+def keep_unmerged(checkpoint: Path, saved: Mapping[str, Any]) -> None:
+    """Keep a checkpoint that is ahead of the run. Even if the syncer has accepted its steps, their merge can fail."""
+    suffix = uuid.uuid5(uuid.NAMESPACE_OID, saved.get("work", "")).hex[:8]  # the same after a restart
+    target = checkpoint.parent / GONE_BACK / f"{checkpoint.name}.{suffix}"
+    try:
+        if not target.exists():
+            link_tree(checkpoint, target)
+    except OSError as error:
+        logger.warning("%s is ahead of the run, and could not be copied: %s", checkpoint, error)
+    else:
+        logger.warning("%s is ahead of the run. A copy is kept in %s until you delete it.", checkpoint, target)
 
 
 class _SharedWithParentError(ConfigError):

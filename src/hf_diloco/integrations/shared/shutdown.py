@@ -21,6 +21,7 @@ from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.stop_vote import StopVote
+from hf_diloco.processes import lifecycle
 from hf_diloco.processes.heartbeat import Heartbeat
 
 logger = logging.getLogger(__name__)
@@ -64,7 +65,7 @@ class Shutdown:
     def stop_requested(self) -> bool:
         """Whether this learner is being preempted. With several ranks, it changes on all of them at the same batch."""
         if self._ranks.size == 1:
-            return self._preemption.requested()
+            return self._preemption.requested() or self._learner.is_suspended
         return self._learner.interrupted or self._stop_vote.has_passed
 
     def abandons_step(self) -> bool:
@@ -122,12 +123,11 @@ class Shutdown:
             return
         self.has_ended = True
         notice = Notice.of(self._plugin).after(self._preemption.elapsed_seconds)
-        logger.warning(
-            "%s %s: merging its remaining steps for at most %.0f s, then saving and exiting",
-            self,
-            self._stop_reason,
-            notice.drain_seconds,
-        )
+        limit = f" for at most {notice.drain_seconds:.0f} s"
+        if self._learner.is_suspended:
+            limit = ""
+            lifecycle.report(lifecycle.EventKind.SUSPENDED)
+        logger.warning("%s %s: merging its remaining steps%s, then saving and exiting", self, self._stop_reason, limit)
         departs_at = time.monotonic() + notice.send_seconds
         with self._logging_send_errors():
             self._files.send_changes()
@@ -147,6 +147,8 @@ class Shutdown:
 
     @property
     def _stop_reason(self) -> str:
+        if self._learner.is_suspended:
+            return "stopped by `hf-diloco stop`"
         return f"told to stop ({self._preemption.reason or 'by another rank of this learner'})"
 
     @contextmanager

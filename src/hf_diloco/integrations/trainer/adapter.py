@@ -20,10 +20,16 @@ from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
-from hf_diloco.integrations.shared.position import forget_rolled_back, run_position
+from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, protect_checkpoints, saved_position
+from hf_diloco.integrations.trainer.checkpoints import (
+    is_split_at_load,
+    last_position,
+    load_all,
+    protect_checkpoints,
+    saved_position,
+)
 from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
@@ -74,6 +80,7 @@ class TrainerAdapter:
         self._prepare_arguments()
         Override(trainer, "set_initial_training_values", self._set_initial_training_values)
         Override(trainer, "_load_from_checkpoint", self._load_from_checkpoint)
+        Override(trainer, "_save_checkpoint", self._save_checkpoint)
         Override(trainer, "_maybe_log_save_evaluate", self._maybe_log_save_evaluate)
         Override(trainer, "_load_best_model", self._load_best_model)
 
@@ -106,6 +113,7 @@ class TrainerAdapter:
             steps_from_epochs=args.max_steps <= 0,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
+            work_record=last_position(trainer).get("work", ""),
             processing_class=objects.get("processing_class"),
             optimizer=optimizer,
             scheduler=scheduler,
@@ -239,11 +247,14 @@ class TrainerAdapter:
     def _save(self) -> str:
         """Save a checkpoint of the current step, unless Trainer has done so, and return its path."""
         trainer = self.trainer
-        assert self.member is not None
         if self._evaluations.last_saved[0] != trainer.state.global_step:
-            saved_position(trainer.state).update(run_position(self.member))
             save(trainer)
         return f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}"
+
+    def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        if self.member is not None:
+            saved_position(self.trainer.state).update(checkpoint_position(self.member))
+        original(*args, **kwargs)
 
     def _load_from_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if not is_split_at_load(self.trainer.model):

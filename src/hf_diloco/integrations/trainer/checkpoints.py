@@ -19,7 +19,13 @@ from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.position import keep_copy, relation_of, set_aside, shared_with_parent_error
+from hf_diloco.integrations.shared.position import (
+    keep_copy,
+    keep_unmerged,
+    relation_of,
+    set_aside,
+    shared_with_parent_error,
+)
 from hf_diloco.integrations.trainer.directories import (
     TRAINER_STATE,
     current_learner_directory,
@@ -76,8 +82,18 @@ def saved_position(state: TrainerState) -> dict[str, Any]:
     return saved
 
 
+def last_position(trainer: Trainer) -> dict[str, Any]:
+    """Return the position in the checkpoint that Trainer resumed from or, if it did not, in the last one it saved."""
+    if trainer.state.global_step:
+        return saved_position(trainer.state)
+    stored = _stored_positions(Path(trainer.args.output_dir or "."))
+    return max((saved for _, saved in stored.values()), key=lambda saved: saved.get("global_step", 0), default={})
+
+
 def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
     """Keep this learner's checkpoints of other histories from being overwritten, deleted or, if undone, resumed.
+
+    A checkpoint that is ahead of the run is kept too.
 
     Raises:
         ConfigError: The output directory holds checkpoints of the run that this one was branched from.
@@ -85,7 +101,10 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
     state = trainer.state
     own = Path(trainer.args.output_dir or ".")
     _check_not_parents(own, member)
+    ahead = last_position(trainer) if member.learner.is_checkpoint_ahead else None
     for checkpoint, (step, saved) in _stored_positions(own).items():
+        if saved == ahead:
+            keep_unmerged(checkpoint, saved)
         relation = relation_of(saved, member)
         if relation is Relation.OWN or not trainer.args.should_save:
             continue

@@ -59,8 +59,8 @@ class ForeignLoop:
             control.should_training_stop = True
         elif control.should_training_stop and state.global_step >= state.max_steps:
             session.finish()
-        saved_position(state).update(session.state_dict())
         control.should_save |= session.member.learner.take_save_wanted()
+        saved_position(state).update(session.state_dict(is_saving=control.should_save))
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
         """Add the run's metrics to training logs."""

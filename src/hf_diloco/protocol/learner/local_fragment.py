@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.saved_work import SavedFragment, SentWork, Work
 
 _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this many times H steps after a request
 _DIVERGED_INTERVALS = 2  # without a global update, after which a learner has diverged
@@ -110,6 +111,7 @@ class LocalFragment:
     changed_at: int = 0  # inner step at which the global parameters last changed
     interval_steps: int = 0  # inner steps between the last two changes of the global parameters
     diverged_at: int | None = None  # see `Update`
+    last_sent: SentWork = field(default_factory=SentWork)  # unlike `shipped`, it outlasts its round
 
     @property
     def has_arrived(self) -> bool:
@@ -180,6 +182,18 @@ class LocalFragment:
             self.overdue = None
         if self.shipped is not None and self.shipped.update.round == round:
             self.shipped = None
+
+    def saved(self) -> SavedFragment:
+        """Return the state to store in a checkpoint."""
+        diverged_at = self.applied.version.outer_step if self.diverged_at is None else self.diverged_at
+        return SavedFragment(Work(self.accounted_steps, self.accounted_tokens), self.last_sent, diverged_at)
+
+    def restore(self, saved: SavedFragment, accounted: Work, steps: int) -> None:
+        """Continue from a checkpoint of the inner step ``steps``. It has no anchor, so unmerged steps are diverged."""
+        self.accounted_steps, self.accounted_tokens = accounted
+        self.last_sent = saved.last_sent
+        self.changed_at = steps
+        self.diverged_at = saved.diverged_at if accounted.steps < steps else None
 
     def reconnect(self) -> None:
         """Record a new connection. Updates in transit are lost, and the steps taken without one are not stale."""

@@ -21,6 +21,8 @@ The learner as a whole has three independent states. A row gives the old state, 
                 up         link_down                    down; training continues
     life cycle  new        Welcome                      joining (`welcome`, `fragments`)
                 joining    Start, all fragments held    training (`has_begun`)
+                joining    CheckpointAhead              joining, as the process that saved the checkpoint (`continued`)
+                any        Suspend                      unchanged; the caller drains and leaves (`suspended_until`)
                 training   Stop                         stopping (`stopped`)
                 any        final_messages               finished or leaving, which is repeated on each connection
                 any        Released                     released; done when `has_final_values`
@@ -42,6 +44,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
 from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.saved_work import SavedWork, SentWork, Work
 
 
 class OperationKind(IntEnum):
@@ -139,6 +142,9 @@ class LearnerState:
         self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
         self.stopped = self.released = self.uploads = False
         self.has_trained = self._finished = False
+        self.is_checkpoint_ahead = False
+        self.continued: SavedWork | None = None  # of the process that this one continues
+        self.suspended_until: float | None = None  # when a syncer that is being stopped ends its merges
         # The syncer's requests for the next step boundary
         self._priority_operations: dict[OperationKind, Operation] = {}  # operations that precede all others, in order
         self._reset = _Reset.NONE
@@ -147,6 +153,10 @@ class LearnerState:
         self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
 
     # Queries
+
+    @property
+    def _incarnation(self) -> str:
+        return (self.continued or self._hello).incarnation
 
     @property
     def has_begun(self) -> bool:
@@ -193,6 +203,26 @@ class LearnerState:
         accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
         return replace(report, tokens_accounted=accounted)
 
+    def saved_work(self) -> SavedWork:
+        """Describe the steps of this process for a checkpoint.
+
+        They can be merged from it only if the learner is cut off. Otherwise they are few and about to be merged, and
+        averaging the checkpoint with the global model would undo more than it adds.
+        """
+        assert self.welcome is not None
+        has_diverged = any(fragment.diverged_at is not None for fragment in self.fragments)
+        is_cut_off = has_diverged or not self.link.is_up or self.suspended_until is not None
+        is_mergeable = is_cut_off and self.unmerged_steps() and not self.released and self._reset is _Reset.NONE
+        return SavedWork(
+            incarnation=self._incarnation,
+            run_key=self.welcome.run_key,
+            global_step=self.clock.global_step,
+            trained=Work(self.counters.steps, self.counters.tokens),
+            tokens_overwritten=self.counters.tokens_overwritten,
+            step_seconds=self.counters.timer.step_seconds,
+            fragments=tuple(fragment.saved() for fragment in self.fragments) if is_mergeable else (),
+        )
+
     # Connection and messages
 
     def link_up(self) -> ms.Hello:
@@ -207,6 +237,12 @@ class LearnerState:
         applied_at = tuple(fragment.applied.at_step for fragment in self.fragments)
         kept = tuple(fragment.index for fragment in self.fragments if fragment.applied.keeps_local)
         hello = self._hello  # with the run key of its checkpoint, until that checkpoint's parameters are replaced
+        if any(fragment.version is not None for fragment in self.fragments):
+            hello = replace(hello, incarnation=self._incarnation, saved_work=None)
+        elif self.continued is not None:  # the run may have changed, so the syncer decides again
+            self.continued = None
+            self.counters = Counters()
+            self.fragments = [LocalFragment(fragment.index) for fragment in self.fragments]
         if self.welcome and self._holds_global_parameters:
             hello = replace(hello, run_key=self.welcome.run_key)
         return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at, kept=kept)
@@ -236,11 +272,14 @@ class LearnerState:
         match message:
             case ms.Welcome():
                 self._on_welcome(message)
+            case ms.CheckpointAhead():
+                self._on_checkpoint_ahead(message)
             case ms.SendValues():
                 self._prioritize(OperationKind.SUPPLY)
             case ms.Start():
                 self.started_at = message.outer_step
-                self._prioritize(OperationKind.ADVANCE_CLOCK, message.outer_step)
+                saved_step = self.continued.global_step if self.continued else 0
+                self._prioritize(OperationKind.ADVANCE_CLOCK, max(message.outer_step, saved_step))
             case ms.Publication():
                 return self._on_publication(message)
             case ms.Ask():
@@ -259,6 +298,8 @@ class LearnerState:
                 self._pause_at_step = message.steps
             case ms.Stop():
                 self.stopped = True
+            case ms.Suspend():
+                self.suspended_until = now + message.seconds
             case ms.Released():
                 self.released = True
                 self.uploads = message.uploads
@@ -281,6 +322,18 @@ class LearnerState:
         if self.welcome is None or not self._holds_global_parameters or self.welcome.total_steps != message.total_steps:
             self._prioritize(OperationKind.WELCOME)  # all ranks need the run's settings
         self.welcome = message
+
+    def _on_checkpoint_ahead(self, message: ms.CheckpointAhead) -> None:
+        self.is_checkpoint_ahead = True
+        saved = self._hello.saved_work
+        if saved is None or not message.accounted:
+            return
+        self.continued = saved
+        self.counters.steps, self.counters.tokens = saved.trained
+        self.counters.tokens_overwritten = saved.tokens_overwritten
+        self.counters.timer.step_seconds = saved.step_seconds
+        for fragment, stored, accounted in zip(self.fragments, saved.fragments, message.accounted, strict=True):
+            fragment.restore(stored, accounted, saved.trained.steps)
 
     def _on_publication(self, message: ms.Publication) -> Action | None:
         self.counters.record_publication(message, self._learner_id)
@@ -326,6 +379,7 @@ class LearnerState:
     def begin(self, now: float) -> None:
         """Start timing the first inner step."""
         self.counters.timer.begin(now)
+        self.has_trained = self.has_trained or self.continued is not None
 
     def step(self, loss: float | None, now: float) -> None:
         """Record one inner step and its duration."""
@@ -395,7 +449,8 @@ class LearnerState:
         carries = self.welcome.on_arrival == "carry"
         arrival = fragment.arrival
         is_stale = fragment.carries_too_much(self.counters.steps, self.welcome.sync_every)
-        keeps = carries and self.has_trained and not is_stale
+        has_progress = self.has_trained or fragment.diverged_at is not None  # the latter may be from a checkpoint
+        keeps = carries and has_progress and not is_stale
         keeps_local = keeps and fragment.keeps_local(self.counters.steps, self.welcome.sync_every)
         fragment.record_arrival(self.counters.steps, keeps_local=keeps_local)
         settled = fragment.take(discards_progress=not keeps)
@@ -464,7 +519,7 @@ class LearnerState:
         cut.update = ms.Update(
             round=ask.round,
             fragment_index=ask.fragment_index,
-            update_id=f"{self._hello.incarnation}/{ask.round.incarnation}.{ask.round.number}",
+            update_id=f"{self._incarnation}/{ask.round.incarnation}.{ask.round.number}",
             steps=self.counters.steps - fragment.accounted_steps,
             tokens=self.counters.tokens - fragment.accounted_tokens,
             anchor=cut.version,
@@ -473,6 +528,7 @@ class LearnerState:
             at_step=self.counters.steps,
             diverged_at=cut.diverged_at,
         )
+        fragment.last_sent = SentWork(ask.round, Work(self.counters.steps, self.counters.tokens))
         return cut if cut.update.steps else fragment.encoded(None)
 
 

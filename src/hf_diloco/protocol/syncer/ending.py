@@ -21,6 +21,7 @@ class Ending:
 
     def __init__(self, config: SyncerConfig, members: Members, phase: str) -> None:
         self.phase = phase
+        self.expects_checkpoints = False  # a learner has brought steps from an outage, so absent ones may have some too
         self._config = config
         self._members = members
         self._finish_at: float | None = None  # when to stop the learners that are still training
@@ -62,6 +63,8 @@ class Ending:
             return False
         if now >= self._finish_at:
             return all(member.finished for member in self._members.present)
+        if self.expects_checkpoints:
+            return all(member.finished or member.left for member in self._members.values())
         training = [member for member in self._members.values() if member.linked and member.training]
         return bool(training) and all(member.finished for member in training)  # includes idle learners
 

@@ -217,6 +217,7 @@ class Members(dict[int, Member]):
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         # the present learner with the K-th largest global step, or the slowest if fewer than K are present
         self.pace_setter: Member | None = None
+        self.suspended_until: float | None = None  # see `Rounds.suspend`
 
     def refresh(self, now: float) -> None:
         """Recompute ``present`` and ``pace_setter``, which are cached because a run may have hundreds of learners."""
@@ -253,7 +254,7 @@ class Members(dict[int, Member]):
         This is ``min_quorum``, capped at the number of learners that can still contribute. Learners that are idle,
         disconnected or yet to join are included in that number, but those that have finished or left are not.
         """
-        if self._config.min_quorum == 1:
+        if self._config.min_quorum == 1 or self.suspended_until is not None:  # the last to leave is merged alone
             return 1
         num_done = sum(member.left or member.activity is not Activity.ACTIVE for member in self.values())
         num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done

@@ -147,6 +147,21 @@ class Rounds:
         self._ending.saved(now)
         return self._next_actions(now)
 
+    def suspend(self, deadline: float, now: float) -> list[Action]:
+        """Ask all learners, and those that connect later, to merge their steps by ``deadline`` and exit.
+
+        A run that has begun its final merges finishes instead.
+        """
+        if self.phase == "training":
+            self.members.suspended_until = deadline
+            self._send_suspend([member for member in self.members.values() if member.linked], now)
+        return self._next_actions(now)
+
+    def _send_suspend(self, members: Sequence[Member], now: float) -> None:
+        if members and self.members.suspended_until is not None:
+            message = ms.Suspend(seconds=self.members.suspended_until - now)
+            self._actions.append(Send(tuple(member.learner_id for member in members), message))
+
     def eviction(self, learner_id: int, reason: str) -> ms.Goodbye | None:
         """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
         member = self.members.get(learner_id)
@@ -243,6 +258,13 @@ class Rounds:
         member = self.members.get(learner_id)
         if member is None or member.incarnation != hello.incarnation or member.left:
             member = self._new_member(learner_id, hello.incarnation)
+        elif hello.continues_checkpoint:  # it has no fragment yet, but its parameters include the same merges
+            previous, member = member, self._new_member(learner_id, hello.incarnation)
+            for held, earlier in zip(member.fragments, previous.fragments, strict=True):
+                held.num_tokens_applied = earlier.num_tokens_applied
+        if hello.continues_checkpoint:
+            self._ending.expects_checkpoints = True
+        self._send_suspend([member], now)
         if len(hello.held) == len(self.current):
             for fragment_index, version in enumerate(hello.held):
                 member.hold(fragment_index, version if version.incarnation > 0 else None)
@@ -460,6 +482,8 @@ class Rounds:
         self._due.expedite(self.members.present, self.open_rounds, self.outer_step)
 
     def _finish(self, now: float) -> None:
+        if self.members.suspended_until is not None:
+            return
         self._actions += self._ending.stop_stragglers(now)
         if self.started and self._ending.begins_to_drain(now):
             # With a quorum above 1, the clock has followed a slower learner than the one that finished the run.

@@ -179,6 +179,11 @@ class Distribution:
             self._links.send([learner_id], lease)
         return message
 
+    def num_records(self, learner_id: int) -> int:
+        """Return the number of data records that a learner's latest process has reported."""
+        reader = self._ledger.state.readers.get(learner_id)
+        return reader.num_records if reader else 0
+
     def revoke(self, learner_id: int) -> None:
         """Let other learners lease the data of a learner that hangs."""
         self._ledger.revoke(learner_id)

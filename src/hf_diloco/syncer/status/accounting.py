@@ -81,6 +81,8 @@ class Account:
     def begin(self, hello: Hello) -> int:
         """Record that the learner connected, and return the number of tokens lost if its process was restarted."""
         lost_before = self.tokens_lost
+        if saved := hello.saved_work:
+            self.count_saved(saved.incarnation, saved.trained.tokens)
         self.host = hello.host
         has_left, self.has_ended = self.has_ended, False
         if hello.incarnation != self.incarnation:  # a new process
@@ -90,6 +92,10 @@ class Account:
             self.loss = None
             self.token_rate, self.paused_rate = Rate(), Rate()
         return max(self.tokens_lost - lost_before, 0)
+
+    def count_saved(self, process: str, num_tokens: int) -> None:
+        """Count the tokens in a process's checkpoint, which it may have been unable to report."""
+        self.trained[process] = max(self.trained.get(process, 0), num_tokens)
 
     def report(self, progress: Progress) -> None:
         self.trained[self.incarnation] = max(self.trained.get(self.incarnation, 0), progress.tokens)
@@ -215,6 +221,9 @@ class Ledger:
         for participant in (one for merge in history.merges for one in merge.participants):  # including lost merges
             trained = self.account(participant.learner_id).trained
             trained[participant.incarnation] = max(trained.get(participant.incarnation, 0), participant.tokens_trained)
+        for join in history.resumed_joins:
+            for process, num_tokens in join.saved_tokens.items():
+                self.account(join.learner_id).count_saved(process, num_tokens)
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
 

@@ -1,0 +1,58 @@
+"""Carries out ``hf-diloco stop``: the learners merge their steps and leave before the syncer stops."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from hf_diloco.storage.stop_request import StopRequest
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.run import RunCoordinator
+
+logger = logging.getLogger(__name__)
+
+_READ_EVERY_SECONDS = 1.0
+
+
+class Suspension:
+    """Watches for a request to stop the run. One that was meant for an earlier syncer is discarded."""
+
+    def __init__(self, request: StopRequest) -> None:
+        request.clear()
+        self._request = request
+        self._read_at = -math.inf
+        self._seconds: float | None = None
+        self._deadline = math.inf
+
+    def poll(self, run: RunCoordinator | None, tape: Tape, now: float) -> bool:
+        """Pass a new request on to the learners, and return whether the syncer should stop now."""
+        if now >= self._read_at + _READ_EVERY_SECONDS:
+            self._read(run, now)
+        if self._seconds is None:
+            return False
+        if run is None:
+            return True
+        awaited = _awaited_learners(run, now)
+        if now < self._deadline:
+            return not awaited and run.rounds.phase in ("training", "finished")
+        if awaited:
+            tape.warn(f"The run stops without learners {awaited}, which have not left in {self._seconds:g} s.", awaited)
+        return True
+
+    def _read(self, run: RunCoordinator | None, now: float) -> None:
+        self._read_at = now
+        seconds = self._request.read()
+        if seconds is None or seconds == self._seconds:
+            return
+        logger.warning("[syncer] Stopping the run. The learners have %g s to merge their steps.", seconds)
+        self._seconds = seconds
+        self._deadline = now + seconds
+        if run is not None:
+            run.suspend(self._deadline)
+
+
+def _awaited_learners(run: RunCoordinator, now: float) -> list[int]:
+    """Return the learners that are connected, or have just lost their connection without a goodbye."""
+    members = run.rounds.members
+    returning = {who for who in members.may_return(now) if not run.ledger.account(who).has_ended}
+    return sorted(members.linked(set(members)) | returning)
