@@ -242,10 +242,11 @@ def details(timeline: Timeline) -> list[Figure]:
     if timeline.tokens.undone:
         colors["undone"] = _STATES["away"][1]
     for name, color in colors.items():
-        # Show the totals at the end of each bin, so that the chart ends at the figures above it.
+        # Show the totals at the edges of the bins, so that the chart ends at the figures above it.
         totals = [getattr(merge.tokens, name) for merge in timeline.merges] + [getattr(timeline.tokens, name)]
-        values = np.interp(time.edges[1:], [*at, timeline.end], totals, left=0)
+        values = np.interp(time.edges, [*at, timeline.end], totals, left=0)
         _line(tokens, time, values, name, color, width=0, stackgroup="all", showlegend=True)
+    tokens.update_traces(x0=0)
     interval = _small_figure("Steps between merges of a fragment (effective H)", time)
     _line(interval, time, time.mean(at, _merges(timeline, "sync_every")), "H", _TEAL)
     staleness = _small_figure("Staleness: steps until a learner applies a merge", time)

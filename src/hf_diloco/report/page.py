@@ -21,7 +21,7 @@ from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 def page(timeline: Timeline, title: str) -> str:
     """Render the HTML report. The run must have at least one merge."""
     tokens = timeline.tokens
-    trained = sum(tokens)
+    trained = tokens.merged + tokens.lost  # as in the warning of the status
     learner_ids = {span.learner_id for span in timeline.spans}
     injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
@@ -80,7 +80,7 @@ def _coverage(datasets: Sequence[Coverage]) -> str:
         texts = (one.dataset[:12], ", ".join(map(str, one.learner_ids)))
         rows.append(_row(texts, ["unknown" if count is None else f"{count:,}" for count in counts]))
     return (
-        "<section><h2>Data coverage</h2><p>As of the last checkpoint. An example counts as trained once per epoch, "
+        "<section><h2>Data coverage</h2><p>An example counts as trained once per epoch, "
         f'when its step is merged.</p><div class="scroll"><table>{"".join(rows)}</table></div></section>'
     )
 

@@ -141,7 +141,7 @@ class Timeline:
     bytes_sent: int = 0  # estimated, because the tape does not record every transfer
     outages: list[tuple[float, float]] = field(default_factory=list)  # of the syncer
     evaluations: list[tuple[float, float]] = field(default_factory=list)  # time, loss of the global model
-    coverage: tuple[Coverage, ...] = ()  # as of the last checkpoint, or the end of the run
+    coverage: tuple[Coverage, ...] = ()  # from the status, or else the last checkpoint
     began_at: float | None = None  # wall clock
     end: float = 0.0
     has_finished: bool = False
@@ -208,6 +208,7 @@ class Timeline:
         self.tokens_planned = status.tokens_planned
         self._totals = status.tokens
         self.outer_step = status.outer_step
+        self.coverage = status.coverage or self.coverage
         self.training_loss = status.training_loss
         self.syncer_seconds = status.seconds
         self._list_other_losses(status)
