@@ -76,7 +76,10 @@ def is_on_full_disk(path: Path) -> bool:
         disk = os.statvfs(path)
     except OSError:
         return False
-    return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < _FULL_BYTES
+    # File systems without a fixed size, or without a fixed number of inodes, report totals of zero.
+    lacks_space = disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < _FULL_BYTES
+    lacks_inodes = disk.f_files > 0 and disk.f_favail == 0
+    return lacks_space or lacks_inodes
 
 
 def _file_on_full_disk() -> Path | None:
