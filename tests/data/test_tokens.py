@@ -173,3 +173,10 @@ def test_copy_of_a_model_works_and_is_not_counted(duplicate):
     assert b"TokenCounter" not in pickle.dumps(model)
     assert torch.equal(duplicate(model)(torch.ones(3, 2)), model(torch.ones(3, 2)))
     assert counter.take() == 6
+
+
+@pytest.mark.parametrize(("ids", "mask"), [("ids", "mask"), ("input_ids", "attention_mask")])
+def test_prompts_and_completions_are_counted(llama, ids, mask):
+    batch = {f"prompt_{ids}": IDS, f"prompt_{mask}": MASK, f"completion_{ids}": IDS[:1], f"completion_{mask}": MASK[:1]}
+    llama.forward = lambda *_: None  # TRL redirects this to its loss function
+    assert count(llama, llama, {**batch, "tool_mask": MASK}, None) == 7 + 4

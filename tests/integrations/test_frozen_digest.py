@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from peft import LoraConfig, get_peft_model
 from trainers import make_model
 from transformers import TrainerCallback
 
@@ -53,3 +54,34 @@ def test_mismatched_frozen_weights_are_detected(run, monkeypatch, is_legacy):
     assert models[1].lm_head.weight.unique().tolist() == [0.25 if is_legacy else 0.5]
     with pytest.raises(Joined):
         join(2, 0.5)
+
+
+def with_reference(fill):
+    model = get_peft_model(make_model(), LoraConfig(r=2, target_modules=["q_proj"]))
+    model.add_adapter("ref", model.peft_config["default"])  # as DPOTrainer does
+    reference = [parameter for name, parameter in model.named_parameters() if ".ref." in name]
+    for parameter in reference:
+        parameter.requires_grad_(False).fill_(fill)
+    return model, reference
+
+
+@pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # PEFT reads it
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_reference_adapter_comes_from_the_first_learner(run, monkeypatch, is_earlier):
+    """A run of an earlier release has not stored it, and still accepts only the learners that have the same one."""
+    run = run()
+    run.thread.start()
+
+    def join(learner_id, fill, outcome=Joined):
+        model, reference = with_reference(fill)
+        with pytest.raises(outcome):
+            run.trainer(learner_id, StopAfterJoining(), model=model).train()
+        return torch.nn.utils.parameters_to_vector(reference).unique().tolist()
+
+    with monkeypatch.context() as patch:
+        if is_earlier:
+            patch.setattr("hf_diloco.model.parameters.inactive_adapter_names", lambda _: [])
+        join(0, 0.5)
+    if is_earlier:
+        join(1, 0.25, LearnerRefusedError)
+    assert join(2, 0.5 if is_earlier else 0.25) == [0.5]

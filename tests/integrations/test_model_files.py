@@ -132,3 +132,15 @@ def test_sentence_transformer_token_count_and_export(tmp_path, monkeypatch, kind
     saved = SentenceTransformer(str(tmp_path / "saved"), device="cpu")
     torch.testing.assert_close(exported.encode_query("a b"), saved.encode_query("a b"))
     torch.testing.assert_close(exported.encode_document("a b"), saved.encode_document("a b"))
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("part", ["feature_extractor", "tokenizer", "separate extractor"])
+def test_whole_processor_is_exported_if_trainer_has_one_part(tmp_path, part):
+    processor = transformers.WhisperProcessor(transformers.WhisperFeatureExtractor(feature_size=40), make_tokenizer())
+    given = getattr(processor, part, transformers.WhisperFeatureExtractor(feature_size=40))
+    for name, content in model_files(ModelParameters(make_model()), given).items():
+        (tmp_path / name).write_bytes(content)
+    loaded = transformers.WhisperProcessor.from_pretrained(tmp_path)
+    assert loaded.feature_extractor.feature_size == 40
+    assert loaded.tokenizer.get_vocab() == processor.tokenizer.get_vocab()

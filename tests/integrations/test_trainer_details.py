@@ -315,3 +315,11 @@ def test_late_learner_uses_global_lr_schedule(run, request, tmp_path, kind, opti
         assert rates.rates == {step: expected[step] for step in rates.rates}
     assert len(set(late.rates.values())) > 3
     json.dumps(trainers[1].state.log_history)
+
+
+def test_moving_reference_model_causes_a_warning(run, caplog):
+    run = run(expected_learners=1)
+    trainer = run.trainer(0, max_steps=2)
+    trainer.args.sync_ref_model = True
+    run.train(trainer)
+    assert caplog.text.count("each learner moves its own reference model") == 1

@@ -1,17 +1,29 @@
 """Tests for offline Weights & Biases logging, with one W&B run per learner in a shared group."""
 
+import os
+from unittest.mock import patch
+
 import pytest
 from test_trainer_details import METRICS
 from trainers import Run
 
+from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
+
 pytestmark = pytest.mark.long
 
 
-def test_wandb_logs_metrics_and_run_names(tmp_path, monkeypatch):
+@pytest.fixture
+def wandb(tmp_path):
     wandb = pytest.importorskip("wandb", reason="wandb is not installed: pip install -e '.[dev-long]'")
-    for name, value in {"MODE": "offline", "DIR": str(tmp_path), "SILENT": "true", "RUN_GROUP": ""}.items():
-        monkeypatch.setenv(f"WANDB_{name}", value)
-    monkeypatch.delenv("WANDB_RUN_GROUP")
+    settings = {"MODE": "offline", "DIR": str(tmp_path), "SILENT": "true", "ERROR_REPORTING": "false"}
+    settings |= {"X_DISABLE_STATS": "true", "X_DISABLE_META": "true"}
+    with patch.dict(os.environ, {f"WANDB_{name}": value for name, value in settings.items()}):
+        yield wandb
+        wandb.finish()
+        wandb.teardown()
+
+
+def test_wandb_logs_metrics_and_run_names(tmp_path, wandb):
     run = Run(tmp_path)
     try:
         run.train(run.trainer(0, max_steps=6, report_to="wandb"))
@@ -20,4 +32,14 @@ def test_wandb_logs_metrics_and_run_names(tmp_path, monkeypatch):
         assert list(tmp_path.glob("wandb/offline-run-*/run-*.wandb"))
     finally:
         run.syncer.stop()
-        wandb.teardown()
+
+
+@pytest.mark.parametrize("own_id", [None, "fixed"])
+def test_run_that_the_script_starts_belongs_to_one_learner(run, wandb, caplog, own_id):
+    os.environ["WANDB_RUN_ID"] = "job17"
+    prepare_trackers("0")
+    tracked = wandb.init(name="first", id=own_id)
+    run = run(expected_learners=1)
+    run.train(run.trainer(0, max_steps=2, report_to="wandb"))
+    assert (tracked.id, tracked.name, tracked.group) == (own_id or "job17-learner-0", "first-learner-0", "job17")
+    assert ("overwrite each other's metrics" in caplog.text) == bool(own_id)

@@ -7,7 +7,7 @@ from accelerate import ParallelismConfig
 from torch import nn
 
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.model.parallelism import check_parallel_sizes, check_parallelism
+from hf_diloco.model.parallelism import check_loop_parallelism, check_parallelism
 
 pytestmark = pytest.mark.fast
 
@@ -22,11 +22,10 @@ def configure(monkeypatch):
     return set_sizes
 
 
-@pytest.mark.parametrize(("setting", "kind"), [("cp_size", "Context"), ("sp_size", "Sequence")])
-def test_parallelism_that_splits_sequences_is_rejected(configure, setting, kind):
-    configure(**{setting: 2})
-    with pytest.raises(UnsupportedError, match=rf"{kind} parallelism \({setting}=2\).*use DDP, FSDP2"):
-        check_parallel_sizes(nn.Linear(2, 2))
+def test_sequence_parallelism_is_rejected_in_an_accelerate_loop(configure):
+    configure(sp_size=2)
+    with pytest.raises(UnsupportedError, match=r"Sequence parallelism \(sp_size=2\).*Use Trainer"):
+        check_loop_parallelism()
 
 
 def test_tensor_parallelism_requires_dtensors(configure):

@@ -48,8 +48,9 @@ class TokenCounter:
     """Counts the tokens in every forward pass that has gradients enabled, even if the model is in evaluation mode.
 
     The count is the sum of the 2D ``attention_mask``. Without a mask, it falls back to the number of positions in
-    ``input_ids`` or ``inputs_embeds``, and then to the batch size. For encoder-decoder models, the tokens in ``labels``
-    or ``decoder_input_ids`` are added.
+    ``input_ids`` or ``inputs_embeds``, then to the masks of a batch in parts (``prompt_mask`` for ``prompt_ids``, and
+    so on), and then to the batch size. For encoder-decoder models, the tokens in ``labels`` or ``decoder_input_ids``
+    are added.
 
     On an accelerator, counts are copied to the host asynchronously and returned by a later call. A step is always
     reported together with its tokens, because the syncer ignores updates with zero steps or zero tokens.
@@ -149,6 +150,9 @@ class TokenCounter:
             self._step.tokens += ids.numel()
         elif isinstance(embeddings, Tensor):
             self._step.tokens += embeddings[..., 0].numel()
+        elif masks := _masks_of_parts(inputs):
+            for part in masks:
+                self._add(part.sum(dtype=torch.int64))
         else:
             self._step.tokens += self._num_samples(inputs)
         if self._is_encoder_decoder:
@@ -168,3 +172,12 @@ class TokenCounter:
             self._step.tokens += int(tokens)
         else:
             self._step.downloads.append(Download(tokens))
+
+
+def _masks_of_parts(inputs: Mapping[str, Any]) -> list[Tensor]:
+    """Return the masks of a batch whose sequences come in named parts, as in TRL's ``DistillationTrainer``."""
+    masks = []
+    for name in inputs:
+        if isinstance(name, str) and name.endswith("_ids") and name != "decoder_input_ids":
+            masks.append(inputs.get(name.replace("input_ids", "attention_mask").replace("_ids", "_mask")))
+    return [mask for mask in masks if isinstance(mask, Tensor) and mask.dim() == 2]

@@ -105,6 +105,7 @@ class Leader(Rank):
             host=f"{socket.gethostname()}, pid {os.getpid()}",
             shapes=tuple(parameters.shapes.items()),
             constants_digest=self._constants_digest,
+            earlier_digest=self._parameters.earlier_digest,
             total_steps=total_steps,
             steps_from_epochs=steps_from_epochs,
             num_shards=num_shards,

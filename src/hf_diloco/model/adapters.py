@@ -82,6 +82,12 @@ def head_names(model: Any) -> list[str]:
     return [name for name, total in zip(names, totals, strict=True) if total <= _MAX_HEAD_PARAMETERS]
 
 
+def inactive_adapter_names(model: Any) -> list[str]:
+    """Return the names of the parameters of a PEFT model's other adapters, such as the reference that TRL adds."""
+    inactive = model.peft_config.keys() - {injected_adapter(model) or adapter_name(model)}
+    return [name for name, _ in model.named_parameters() if inactive.intersection(name.split("."))]
+
+
 def _file_names(model: nn.Module, adapter: str) -> dict[str, str]:
     from peft import get_peft_model_state_dict
 

@@ -31,12 +31,29 @@ def repeats_batch(model: nn.Module) -> bool:
     return dist.is_initialized() and dist.get_rank() % _parallel_size(model, "tp_size") > 0
 
 
+def splits_sequences() -> bool:
+    """Return whether this rank receives only a part of each sequence because of context or sequence parallelism."""
+    return _accelerate_size("cp_size") > 1 or sequence_parallel_size() > 1
+
+
+def sequence_parallel_size() -> int:
+    """Return the number of ranks among which DeepSpeed's Ulysses splits each sequence."""
+    return _accelerate_size("sp_size")
+
+
 def check_parallel_sizes(model: nn.Module) -> None:
-    """Raise ``UnsupportedError`` if pipeline, context or sequence parallelism is configured."""
-    # This check does not communicate with other ranks.
-    for setting, kind in (("pp_size", "Pipeline"), ("cp_size", "Context"), ("sp_size", "Sequence")):
-        if (size := _parallel_size(model, setting)) > 1:
-            raise UnsupportedError(f"{kind} parallelism ({setting}={size}) is not supported. {SUPPORTED_LAYOUTS}")
+    """Raise ``UnsupportedError`` if pipeline parallelism is configured. Does not communicate with other ranks."""
+    if (size := _parallel_size(model, "pp_size")) > 1:
+        raise UnsupportedError(f"Pipeline parallelism (pp_size={size}) is not supported. {SUPPORTED_LAYOUTS}")
+
+
+def check_loop_parallelism() -> None:
+    """Raise ``UnsupportedError`` for a layout that only works with Trainer."""
+    if (size := sequence_parallel_size()) > 1:
+        raise UnsupportedError(
+            f"Sequence parallelism (sp_size={size}) is not supported in an Accelerate loop. Use Trainer, or context "
+            "parallelism (cp_size)."
+        )
 
 
 def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group: dist.ProcessGroup | None) -> None:
@@ -48,7 +65,7 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
         group: A gloo group of the learner's ranks, or None for a single-process learner.
 
     Raises:
-        UnsupportedError: The model uses pipeline, context or sequence parallelism, or is sharded without DTensors.
+        UnsupportedError: The model uses pipeline parallelism, or is sharded without DTensors.
     """
     if group is None:
         return
@@ -87,9 +104,12 @@ def check_parallelism(model: nn.Module, parameters: Mapping[str, Tensor], group:
 def _parallel_size(model: nn.Module, setting: str) -> int:
     """Look up a parallelism degree in Transformers' ``DistributedConfig`` or Accelerate's ``ParallelismConfig``."""
     configs = [getattr(vars(module).get("config"), "distributed_config", None) for module in model.modules()]
-    if is_initialized():
-        configs.append(getattr(AcceleratorState(), "parallelism_config", None))
-    return max(getattr(config, setting, None) or 1 for config in configs)
+    return max(_accelerate_size(setting), *(getattr(config, setting, None) or 1 for config in configs))
+
+
+def _accelerate_size(setting: str) -> int:
+    config = getattr(AcceleratorState(), "parallelism_config", None) if is_initialized() else None
+    return getattr(config, setting, None) or 1
 
 
 def _sample(tensor: Tensor, num_ranks: int) -> _Sample | None:

@@ -21,11 +21,11 @@ from hf_diloco.core.device_copies import has_streams, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
-from hf_diloco.model.adapters import adapter_file_names, head_names
+from hf_diloco.model.adapters import adapter_file_names, head_names, inactive_adapter_names
 from hf_diloco.model.copies import CopiedTensor, Copies
 from hf_diloco.model.digests import hash_tensor
 from hf_diloco.model.gathering import Gathering
-from hf_diloco.model.parallelism import check_parallelism, repeats_batch
+from hf_diloco.model.parallelism import check_parallelism, repeats_batch, splits_sequences
 from hf_diloco.model.regions import Region
 from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
@@ -65,6 +65,7 @@ class ModelParameters:
         stored = {name: _stored(name, parameter, self._gathering, copies) for name, parameter in parameters.items()}
         check_parallelism(self._model, parameters, group)
         self.repeats_batch = repeats_batch(self._model)  # if so, another rank counts the tokens
+        self.splits_sequences = splits_sequences()  # if so, each rank counts the tokens of its own part
         self._trainable = {name: of for name, of in stored.items() if of.tensor.requires_grad}
         self._frozen = {name: of for name, of in stored.items() if not of.tensor.requires_grad}
         self.shapes = {name: of.shape for name, of in self._trainable.items()}
@@ -75,6 +76,9 @@ class ModelParameters:
             )
         self.adapter_names = self._adapter_names()  # PEFT only: saved name -> canonical name
         self._head_names = [_canonical(name) for name in head_names(self._model)] if self.adapter_names else []
+        inactive_names = inactive_adapter_names(self._model) if self.adapter_names else []
+        self._inactive_names = set(map(_canonical, inactive_names)) - set(self._head_names)
+        self.earlier_digest = ""  # of releases that did not share inactive adapters, by constants_digest()
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
         self._buffers_at_start: dict[str, tuple[tuple[int, ...], bytes]] = {}  # shape and hash, by constants_digest()
@@ -228,7 +232,7 @@ class ModelParameters:
     def constants(self) -> Iterator[tuple[str, Tensor]]:
         """Yield CPU copies of the frozen parameters and persistent buffers on rank 0, and nothing on other ranks.
 
-        All ranks must exhaust the iterator. For PEFT models, only the adapter and the task heads are included.
+        All ranks must exhaust the iterator. For PEFT models, only the adapters and the task heads are included.
         """
         for name, stored, _ in self._saved_constants():
             whole = stored.whole()
@@ -273,8 +277,10 @@ class ModelParameters:
             )
 
     def _saved_constants(self) -> Iterator[tuple[str, Stored, bool]]:
-        wanted = None if self.adapter_names is None else {*self.adapter_names.values(), *self._head_names}
-        return (found for found in self._constants() if wanted is None or found[0] in wanted)
+        if self.adapter_names is None:
+            return iter(self._constants())
+        wanted = {*self.adapter_names.values(), *self._head_names, *self._inactive_names}
+        return (found for found in self._constants() if found[0] in wanted)
 
     def constants_digest(self, *, is_legacy: bool = False) -> str:
         """Hash the frozen parameters and buffers to identify the base model. Non-zero ranks return an empty string.
@@ -285,6 +291,7 @@ class ModelParameters:
         to hash all values with the slower algorithm used by earlier releases.
         """
         digest = hashlib.blake2b(digest_size=16)
+        earlier = digest.copy()
         shared = {name for name, _, _ in self._saved_constants()}
         for name, stored, is_running in self._constants():
             whole = None if is_running else self._to_hash(stored)
@@ -293,10 +300,14 @@ class ModelParameters:
             hashed = hash_tensor(whole, stored.shape, is_legacy=is_legacy)
             if name not in self._frozen and not is_legacy:
                 self._buffers_at_start[name] = stored.shape, hashed
+            identity = hashed
             if name in shared and not is_legacy:
                 self._shared_digests[name] = hashed.hex()
-                hashed = repr(stored.shape).encode()
-            digest.update(name.encode() + b"\0" + hashed)
+                identity = repr(stored.shape).encode()
+            digest.update(name.encode() + b"\0" + identity)
+            earlier.update(name.encode() + b"\0" + (hashed if name in self._inactive_names else identity))
+        if self._inactive_names and not is_legacy:
+            self.earlier_digest = DIGEST_PREFIX + earlier.hexdigest()
         if self._gathering.rank:
             return ""
         return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()

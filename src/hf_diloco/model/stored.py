@@ -23,7 +23,7 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 _SUM_CHUNK_SIZE = 1 << 20  # values; summing makes an int64 copy
 _PLACEMENTS = {"Replicate", "Shard", "_StridedShard"}  # by name, because the last class is private
 SUPPORTED_LAYOUTS = (
-    "Within a learner, use DDP, FSDP2, DeepSpeed ZeRO, or tensor and expert parallelism with "
+    "Within a learner, use DDP, FSDP2, DeepSpeed ZeRO, context parallelism, or tensor and expert parallelism with "
     "from_pretrained(distributed_config=DistributedConfig(tp_size=..., ep_size=..., fsdp_size=...))."
 )
 

@@ -54,6 +54,7 @@ class Hello:
     host: str  # hostname and pid, for log messages
     shapes: tuple[tuple[str, tuple[int, ...]], ...]  # canonical name and shape of each trainable tensor
     constants_digest: str  # hash of the frozen parameters and persistent buffers
+    earlier_digest: str = ""  # the same as release 0.5.0 computed it, if that differs
     total_steps: int | None  # from the training script; None accepts the syncer's value
     steps_from_epochs: bool = False  # total_steps is derived from epochs, so it may differ from the run's
     num_shards: int | None  # passed to shard_dataset; None if it was not called

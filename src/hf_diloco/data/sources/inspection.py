@@ -113,8 +113,9 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
     batches = _sampler_of(base)
     is_split = getattr(loader, "split_batches", False)
     if isinstance(batches, BatchSamplerShard):
-        rank = batches.process_index
-        num_ranks = batches.num_processes
+        if batches.num_processes <= num_ranks:  # DeepSpeed also shards the batches within a sequence-parallel group
+            rank = batches.process_index
+            num_ranks = batches.num_processes
         is_split = batches.split_batches
         batches = batches.batch_sampler
     is_standard = base.batch_sampler is not None and type(batches).__iter__ is BatchSampler.__iter__

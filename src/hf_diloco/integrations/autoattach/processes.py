@@ -8,6 +8,7 @@ import os
 
 from hf_diloco.integrations.autoattach.nested_launchers import limit_nested_launchers
 from hf_diloco.integrations.autoattach.turns import take_turns_in_main_process_blocks
+from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.output import WARNING_PREFIX
 from hf_diloco.processes.target import NUM_RANKS, Target
@@ -19,6 +20,8 @@ def begin_rank(target: Target) -> None:
         os.environ[NUM_RANKS] = os.environ["WORLD_SIZE"]
     if target.kind != "executable":  # an executable would never report its exit
         lifecycle.report(lifecycle.EventKind.STARTED)
+    if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):
+        prepare_trackers(learner_id)
     install_process_hooks()
 
 

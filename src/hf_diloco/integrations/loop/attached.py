@@ -36,6 +36,7 @@ from hf_diloco.integrations.shared.membership import check_token, inner_optimize
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject, reject_loop, say_once
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.model.parallelism import check_loop_parallelism
 
 _ATTRIBUTE = "_hf_diloco_loop"  # set on the accelerator, which keeps the loop alive
 _OVERRIDDEN = ("prepare", "backward", "save_state", "load_state", "free_memory", "end_training", "init_trackers", "log")
@@ -274,6 +275,7 @@ class AttachedLoop:
             reject_loop(f"its optimizer ({type(optimizer).__name__}) was not passed to accelerator.prepare")
 
     def _prepare(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        check_loop_parallelism()
         prepared = prepare(*args, **kwargs)
         self._note_prepared()
         return prepared

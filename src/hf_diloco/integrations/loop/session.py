@@ -24,6 +24,7 @@ from hf_diloco.integrations.shared.position import checkpoint_position, forget_r
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.model.parallelism import check_loop_parallelism
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +60,7 @@ class LoopSession:
     """
 
     def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
+        check_loop_parallelism()
         self.setup = setup
         self.num_pending = 0
         self._resumed = state

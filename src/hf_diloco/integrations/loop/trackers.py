@@ -8,6 +8,8 @@ from typing import Any
 
 from accelerate import Accelerator
 
+from hf_diloco.integrations.shared.tracker_runs import learner_name
+
 _NAME_OPTIONS = {"wandb": "name", "trackio": "name", "mlflow": "run_name", "swanlab": "experiment_name"}
 
 
@@ -27,7 +29,7 @@ def init_trackers(
     wandb.setdefault("name", os.environ.get("WANDB_NAME"))
     wandb.setdefault("group", os.environ.get("WANDB_RUN_GROUP") or wandb["name"] or project_name)
     if run_id := wandb.get("id") or os.environ.get("WANDB_RUN_ID"):
-        wandb["id"] = f"{run_id}-{learner}"
+        wandb["id"] = learner_name(run_id, learner_id)
     for tracker, key in _NAME_OPTIONS.items():
         options[tracker][key] = f"{options[tracker].get(key) or project_name}-{learner}"
     settings = accelerator.project_configuration

@@ -30,6 +30,7 @@ from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
 from hf_diloco.integrations.shared.shutdown import Shutdown
+from hf_diloco.integrations.shared.tracker_runs import rename_started_run
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.follower import Follower
@@ -103,6 +104,7 @@ class Membership:
     ) -> None:
         _check_alone(plugin)
         mark_joined()
+        rename_started_run(plugin.learner_id)
         self._is_training = is_training
         self._thread = threading.get_ident()
         self.preemption = Preemption(is_training)
@@ -145,7 +147,7 @@ class Membership:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)
         self.learner.flush_count = self._counter.flush
         self.data.attach(model, self.learner, own_epoch)
-        if not parameters.repeats_batch:
+        if not (parameters.repeats_batch or parameters.splits_sequences):  # parts of different examples may be equal
             self._counter.on_inputs = self.data.overlap.observe
         self._files = ConfigFiles(parameters, self.learner.update_files if isinstance(self.learner, Leader) else None)
         self.shutdown = Shutdown(
@@ -292,6 +294,8 @@ class Membership:
 
     def _check_tokens(self, count: Count, is_last: bool) -> None:
         """Raise an error if no tokens were counted for several steps, because such steps would never be merged."""
+        if self._parameters.splits_sequences and self._ranks.rank:  # its part of each sequence may be all padding
+            return
         self._num_tokens += count.tokens
         self._num_tokenless = 0 if count.tokens else self._num_tokenless + count.steps
         if self._num_tokenless >= _STEPS_WITHOUT_TOKENS or (is_last and not self._num_tokens):

@@ -32,13 +32,12 @@ _HUB_NAME = re.compile(r"[\w.-]+(/[\w.-]+)?")
 def model_files(parameters: ModelParameters, processing_class: Any = None) -> dict[str, bytes]:
     """Return the non-weight files of a model (configuration, code, tokenizer, metadata) as a dict of name to content.
 
-    If ``processing_class`` is None, the tokenizer or processor is looked up in the variables of the calling script.
+    A tokenizer or processor that ``processing_class`` lacks is looked up in the variables of the calling script.
     """
     # Sentence Transformers saves its own tokenizers; diffusers keeps a pipeline's tokenizer in a separate directory.
     if is_sentence_model(parameters.model) or is_diffusers_model(parameters.model):
         return _collect(parameters, [])
-    given = [processing_class] if hasattr(processing_class, "save_pretrained") else []
-    return _collect(parameters, find_preprocessors(parameters.model) if processing_class is None else given)
+    return _collect(parameters, find_preprocessors(parameters.model, processing_class))
 
 
 def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> dict[str, bytes]:

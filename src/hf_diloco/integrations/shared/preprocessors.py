@@ -1,4 +1,4 @@
-"""Finds the tokenizer or processor of a script that did not pass ``processing_class``."""
+"""Finds the tokenizer or processor of a script that passed no ``processing_class``, or only a part of it."""
 
 from __future__ import annotations
 
@@ -19,19 +19,30 @@ logger = logging.getLogger(__name__)
 _KINDS = (PreTrainedTokenizerBase, ImageProcessingMixin, FeatureExtractionMixin, ProcessorMixin)
 
 
-def find_preprocessors(model: nn.Module) -> list[Any]:
+def find_preprocessors(model: nn.Module, given: Any = None) -> list[Any]:
     """Search the variables on the call stack for a tokenizer, image processor, feature extractor and processor.
 
     At most one object of each type is returned. As in ``Trainer.save_model``, the data collator's tokenizer is
     preferred, followed by an object with the same ``name_or_path`` as the model. Ambiguous types are skipped.
+
+    The script's ``processing_class`` is ``given``. Speech and vision recipes often pass one part of their processor,
+    such as the feature extractor. The other parts are then found, and ``given`` is last, so that its files prevail.
     """
+    if given is not None and (isinstance(given, ProcessorMixin) or not isinstance(given, _KINDS)):
+        return [given] if hasattr(given, "save_pretrained") else []
     variables = [value for frame, _ in traceback.walk_stack(sys._getframe(1)) for value in _variables(frame)]
+    if given is not None:
+        processors = _instances(variables, ProcessorMixin)
+        owners = [one for one in processors if any(part is given for part in vars(one).values())]
+        if owners or isinstance(given, PreTrainedTokenizerBase):
+            return [*owners[:1], given]
+        variables += [getattr(processor, "tokenizer", None) for processor in processors]
     collators = [trainer.data_collator for trainer in _instances(variables, Trainer)[:1]]
     collators = collators or [loader.collate_fn for loader in _instances(variables, DataLoader)]
     in_collators = [getattr(collator, name, None) for collator in collators for name in ("tokenizer", "processor")]
     origin = getattr(model, "name_or_path", None)
     found = []
-    for kind in _KINDS:
+    for kind in _KINDS if given is None else (PreTrainedTokenizerBase,):
         candidates = _instances(in_collators, kind) or _instances(variables, kind)
         matching = [one for one in candidates if origin and getattr(one, "name_or_path", None) == origin] or candidates
         if len(matching) == 1:
@@ -41,7 +52,7 @@ def find_preprocessors(model: nn.Module) -> list[Any]:
                 "The script has %d tokenizers or processors. Pass processing_class to export one with the model.",
                 len(matching),
             )
-    return found
+    return found if given is None else [*found, given]
 
 
 def _variables(frame: FrameType) -> list[Any]:

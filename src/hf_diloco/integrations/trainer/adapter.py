@@ -37,6 +37,7 @@ from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, Evaluatio
 from hf_diloco.integrations.trainer.length import apply_epochs
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
+from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
 from hf_diloco.integrations.trainer.stack import serves
 from hf_diloco.integrations.trainer.trackers import separate_trackers
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
@@ -99,6 +100,7 @@ class TrainerAdapter:
         args, state = trainer.args, trainer.state
         use_learner_directory(args, self._plugin.learner_id)
         separate_trackers(trainer, self._plugin.learner_id)
+        _warn_of_moving_reference(trainer)
         saved = saved_position(state)
         self._has_loaded_best = False
         self._ended_with_global = None
@@ -125,6 +127,7 @@ class TrainerAdapter:
         member.join()
         self.member = member
         self._hooks.callback(member.end)
+        check_sequence_parallelism(trainer, is_distributed=member.feed is not None)
         protect_checkpoints(trainer, member)
         forget_rolled_back(saved, member, optimizer)
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
@@ -224,6 +227,7 @@ class TrainerAdapter:
         trainer = self.trainer
         if trainer.model is not None:
             check_parallel_sizes(trainer.model)
+        check_sequence_parallelism(trainer, is_distributed=self._distributes)
         use_learner_directory(trainer.args, self._plugin.learner_id)
         link_user_files(trainer.args)
         apply_epochs(trainer, self._plugin.epochs)
@@ -354,6 +358,15 @@ def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
         handler.on_train_end(trainer.args, trainer.state, trainer.control)
     finally:
         handler.callbacks = callbacks
+
+
+def _warn_of_moving_reference(trainer: Trainer) -> None:
+    if getattr(trainer.args, "sync_ref_model", False) and trainer.args.process_index == 0:
+        logger.warning(
+            "With sync_ref_model=True, each learner moves its own reference model, which is neither shared nor saved. "
+            "A learner that restarts or joins late begins with the original one, and so trains toward a different "
+            "objective. To avoid that, set sync_ref_model=False."
+        )
 
 
 def _stop(trainer: Trainer) -> None:

@@ -19,6 +19,7 @@ from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
 from hf_diloco.integrations.shared.schedules import final_decay_steps
 from hf_diloco.integrations.trainer.checkpoints import saved_position
+from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
 
 
 def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
@@ -32,6 +33,7 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     state = trainer.state
     is_default = getattr(trainer.get_train_dataloader, "__func__", None) is Trainer.get_train_dataloader
     stream = trainer.train_dataset if is_default else None
+    dataloader = whole_batches(trainer, dataloader)
     source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
     num_epochs = float(args.num_train_epochs) if args.max_steps <= 0 else None
     starts_over = args.ignore_data_skip and num_epochs is None
@@ -121,7 +123,7 @@ class TrainerData:
             if (batch := self._member.next_batch()) is None:
                 self._trainer.control.should_training_stop = True
                 return [], None
-            inputs.append(batch.inputs)
+            inputs.append(own_part(self._trainer, batch.inputs))
         inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
         self._num_batches = len(inputs)
         # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from transformers import Trainer
 from transformers.integrations.integration_utils import TensorBoardCallback
 
+from hf_diloco.integrations.shared.tracker_runs import separate_run_ids
 from hf_diloco.integrations.trainer.directories import is_assigned
 
 
 def separate_trackers(trainer: Trainer, learner_id: int | None) -> None:
     """Add the learner's id to fixed run ids and logging directories. Call this before the trackers start."""
     learner = f"learner-{learner_id}"
-    for variable in ("WANDB_RUN_ID", "SWANLAB_RUN_ID"):
-        if run_id := os.environ.get(variable):
-            os.environ[variable] = f"{run_id.removesuffix(f'-{learner}')}-{learner}"
+    separate_run_ids(learner_id)
     for callback in trainer.callback_handler.callbacks:
         if isinstance(callback, TensorBoardCallback) and callback.logging_dir:
             directory = Path(callback.logging_dir).absolute()

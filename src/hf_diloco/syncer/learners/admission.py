@@ -23,7 +23,8 @@ def rejection_reason(run_spec: RunSpec, hello: Hello) -> str | None:
     if difference:
         return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
     checks_itself = run_spec.legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
-    if hello.constants_digest != first.constants_digest and not checks_itself:
+    digests = (hello.constants_digest, hello.earlier_digest or hello.constants_digest)
+    if first.constants_digest not in digests and not checks_itself:
         return (
             f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
             f"{hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}). Load the same base model "

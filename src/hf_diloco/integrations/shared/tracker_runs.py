@@ -1,0 +1,49 @@
+"""Keeps learners from logging to the same run of an experiment tracker."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import sys
+
+logger = logging.getLogger(__name__)
+
+_GENERATED_ID = re.compile(r"[a-z0-9]{8}")  # by W&B
+
+
+def learner_name(name: str, learner_id: int | str | None) -> str:
+    """Return the learner's variant of a run's name or id. Idempotent."""
+    suffix = f"-learner-{learner_id}"
+    return name.removesuffix(suffix) + suffix
+
+
+def separate_run_ids(learner_id: int | str | None) -> None:
+    """Add the learner's id to the variables that fix a tracker's run. Idempotent."""
+    for variable in ("WANDB_RUN_ID", "SWANLAB_RUN_ID"):
+        if run_id := os.environ.get(variable):
+            os.environ[variable] = learner_name(run_id, learner_id)
+
+
+def prepare_trackers(learner_id: str) -> None:
+    """Set the trackers' variables before the script runs, because it may call ``wandb.init`` itself."""
+    if run_id := os.environ.get("WANDB_RUN_ID"):
+        os.environ.setdefault("WANDB_RUN_GROUP", run_id)
+    separate_run_ids(learner_id)
+
+
+def rename_started_run(learner_id: int | None) -> None:
+    """Add the learner's id to the name of a W&B run that the script has started, and warn if its id may be shared."""
+    run = getattr(sys.modules.get("wandb"), "run", None)
+    if run is None or run.disabled:
+        return
+    if run.name:
+        with contextlib.suppress(Exception):  # W&B's service may have ended, which is no reason not to train
+            run.name = learner_name(run.name, learner_id)
+    if not _GENERATED_ID.fullmatch(run.id) and str(learner_id) not in re.findall(r"\d+", run.id):
+        logger.warning(
+            "The script has started the W&B run %r. Learners that use the same id overwrite each other's metrics. Add "
+            "os.environ['HF_DILOCO_LEARNER_ID'] to the id.",
+            run.id,
+        )
