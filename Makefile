@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
-SUITES := direct old-tapes reverts tutorials scripts frameworks benchmarks gpu emulated installs slurm kubernetes ray
+SUITES := direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -66,6 +66,9 @@ suite-tutorials: $(STAMP)  ## follow the tutorials through a kill, a resume and 
 suite-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest -rP --show-capture=stdout tests/dropin/all_scripts.py
+
+suite-node: $(STAMP)  ## a learner with 8 ranks and 32 workers is preempted and resumes; needs a Hub tokenizer
+	$(RUN) pytest -rP --show-capture=stdout tests/distributed/check_full_node.py
 
 suite-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and train with each; needs a Hub tokenizer
 	$(RUN) pytest -rP --show-capture=stdout tests/frameworks/check_frameworks.py

@@ -97,8 +97,7 @@ def train_alone(words: list[str], output_dir: Path) -> int:
 
 def environment() -> dict[str, str]:
     """Return the environment for child processes, with all inherited `HF_DILOCO_*` variables removed."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
-    return {**kept, "TOKENIZERS_PARALLELISM": "false"}
+    return {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
 
 
 def check_merging(run_dir: Path, checks: Checks) -> None:

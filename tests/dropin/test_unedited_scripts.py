@@ -7,7 +7,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
 
 
 def test_trl_sft_fine_tunes_smollm2(tmp_path, hub_environment):
-    with launched("trl_sft", tmp_path, hub_environment):
+    with launched("trl_sft", tmp_path, hub_environment, "shell"):
         pass
     assert_same_outputs("trl_sft", tmp_path)
     path = str(tmp_path / "run" / "model")
@@ -20,4 +20,4 @@ def test_trl_sft_fine_tunes_smollm2(tmp_path, hub_environment):
 
 
 def test_sentence_transformers_recovers_from_killed_learner(tmp_path, hub_environment):
-    check_survives_a_kill("embeddings", tmp_path, hub_environment)
+    check_survives_a_kill("embeddings", tmp_path, hub_environment, "cloud")

@@ -11,6 +11,7 @@ import psutil
 import torch
 import transformers as hf
 from children import Process, wait_until
+from job_environments import as_user
 
 from hf_diloco.processes.target import ATTACHED, RUNNER
 from hf_diloco.storage.tape import read_tape
@@ -84,11 +85,11 @@ def program(kind, directory):
 
 
 @contextmanager
-def launched(kind, directory, environment, *options):
+def launched(kind, directory, environment, job, *options):
     """Launch the run and, on exiting the context, wait for it to finish successfully."""
     launch = "launch --num-learners 2 --run-dir run --num-fragments 2 --sync-every 2"
     training = "--output_dir out --max_steps 10 --save_steps 2 --per_device_train_batch_size 2 --use_cpu"
-    command = [sys.executable, "-m", "hf_diloco.cli.main", *launch.split(), *options]
+    command = [*as_user(job), sys.executable, "-m", "hf_diloco.cli.main", *launch.split(), *options]
     command += [*program(kind, directory), *training.split(), "--save_total_limit", "2"]
     process = Process(command, directory / "launch.log", environment, directory=directory)
     yield process
@@ -138,9 +139,9 @@ def assert_same_outputs(kind, directory):
     torch.testing.assert_close(exported, saved, rtol=1e-5, atol=1e-5)
 
 
-def check_survives_a_kill(kind, directory, environment):
+def check_survives_a_kill(kind, directory, environment, job):
     options = ["--restart", "--heartbeat-timeout-seconds", DEADLINE_SECONDS]  # the paused learner stays connected
-    with launched(kind, directory, environment, *options) as process:
+    with launched(kind, directory, environment, job, *options) as process:
         victim = kill_a_learner(process, directory)
     log = (directory / "run" / "logs" / f"learner-{victim}.log").read_text()
     assert log.count(ATTACHED) == 2, log
