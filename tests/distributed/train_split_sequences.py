@@ -1,6 +1,7 @@
 """A script whose ranks split each sequence, and record the examples that they see."""
 
 import argparse
+import functools
 import os
 from pathlib import Path
 
@@ -40,7 +41,7 @@ def train_with_trainer(model, kind, num_groups, output_dir):
         handler = DeepSpeedSequenceParallelConfig(sp_attn_implementation="sdpa", sp_seq_length_is_variable=True)
         sizes = ParallelismConfig(sp_size=2, sp_handler=handler, dp_shard_size=num_groups)
     arguments = TrainingArguments(
-        output_dir, num_train_epochs=1, per_device_train_batch_size=2, gradient_accumulation_steps=3,
+        output_dir, num_train_epochs=1, per_device_train_batch_size=1, gradient_accumulation_steps=3,
         save_strategy="no", report_to="none", disable_tqdm=True, parallelism_config=sizes, **layout,
     )  # fmt: skip
     if kind == "context":
@@ -66,6 +67,7 @@ def train_with_loop(model):
             diloco.step(loss)
 
 
+@functools.wraps(scaled_dot_product_attention)  # PyTorch replaces it by name
 def local_attention(query, key, value, **options):
     """Stand in for ring attention, which has no CPU kernel. Each part of a sequence attends only to itself."""
     output = scaled_dot_product_attention(query.to_local(), key.to_local(), value.to_local(), **options)
