@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]
 
 TOKENIZER = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS_PER_EPOCH = 28
-ROWS_PER_FILE = 16
+ROWS_PER_FILE = 128  # much smaller files would not be leased to single workers
 DEADLINE_SECONDS = 1800
 
 
@@ -59,6 +59,7 @@ def test_preempted_node_resumes_with_exact_coverage(tmp_path, request, num_ranks
     for process in (join(0, num_ranks), small, run.syncer):
         assert process.wait(DEADLINE_SECONDS) == 0, process.tail()
 
+    assert "whole training stream" not in large.log.read_text()
     for rank in range(num_ranks):
         own = read_steps(tmp_path / f"steps-0-{rank}.jsonl")
         assert len({step["pid"] for step in own}) == 2

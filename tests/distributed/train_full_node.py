@@ -18,7 +18,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 NUM_STEPS = 50
 PREEMPTED_AT = 36
-BATCH_SIZE = 2
+BATCH_SIZE = 16
 ACCUMULATION = 2
 NUM_WORKERS = 4
 VOCABULARY_SIZE = 256

@@ -6,6 +6,7 @@ Importing a library early would ignore these settings, so each library is patche
 
 from __future__ import annotations
 
+import importlib.abc
 import importlib.util
 import sys
 from collections.abc import Callable
@@ -38,12 +39,25 @@ class _Finder:
             self._is_searching = False
         if spec is None or spec.loader is None:
             return None
-        execute = spec.loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            execute(module)
-            if module.__name__ == name:  # a loader may serve several modules
-                self._hook(module)
-
-        spec.loader.exec_module = exec_module  # type: ignore[method-assign]
+        spec.loader = _Loader(spec.loader, self._hook)
         return spec
+
+
+class _Loader(importlib.abc.Loader):
+    """Loads a module with its own loader, and then calls a hook."""
+
+    def __init__(self, loader: importlib.abc.Loader, hook: Callable[[Any], None]) -> None:
+        self._loader = loader
+        self._hook = hook
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        return self._loader.create_module(spec)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._hook(module)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)  # `python -m` calls get_code

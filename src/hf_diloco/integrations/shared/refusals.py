@@ -58,7 +58,8 @@ def reject_loop(problem: str) -> NoReturn:
 def is_training_step(optimizer: Any) -> bool:
     """Return whether any gradient is nonzero, to exclude dummy steps that only initialize the optimizer state."""
     gradients = (one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None)
-    return any(one.is_sparse or bool(getattr(one, "_local_tensor", one).any()) for one in gradients)
+    local_gradients = (one.to_local() if hasattr(one, "to_local") else one for one in gradients)
+    return any(one.is_sparse or bool(one.any()) for one in local_gradients)
 
 
 def is_earlier_stage() -> bool:
