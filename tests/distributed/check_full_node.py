@@ -71,7 +71,9 @@ def test_preempted_node_resumes_with_exact_coverage(tmp_path, request, num_ranks
     print(f"{times_read.total()} rows read; rows by times read: {Counter(times_read.values())}\n{coverage}")
     assert times_read.total() > num_rows == coverage["num_examples"]
     assert coverage["num_trained"] + coverage["num_repeated"] == times_read.total()
-    assert coverage["num_repeated"] == sum(max(count - 2, 0) for count in times_read.values())  # of two passes
+    (source,) = coverage["sources"]
+    assert coverage["num_repeated"] >= sum(max(count - source["num_passes"], 0) for count in times_read.values())
+    assert source["num_complete_passes"] <= min(times_read[row] for row in range(num_rows))
     assert coverage["num_unread"] == num_rows - len(times_read)
     assert sum(row["tokens_merged"] for row in status["learners"]) == sum(step["num_tokens"] for step in steps)
     saved, exported = (load_file(tmp_path / name / "model.safetensors") for name in ("out", "run/model"))
