@@ -41,16 +41,19 @@ def peak_megabytes() -> float:
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 
-def read_files(directory: Path, num_rows: int) -> tuple[float, float]:
+def read_files(directory: Path, num_rows: int, is_remote: bool) -> tuple[float, float]:
     """Read rows of each file, and return the peak memory before and afterwards."""
     os.environ["HF_HUB_OFFLINE"] = "1"
     from datasets import load_dataset
+    from parquet_traffic import CountedStore
 
     from hf_diloco.data.readers.files.open_file import Findings, OpenFile
     from hf_diloco.data.readers.files.split_stream import SplitStream
     from hf_diloco.protocol.data_records import FILE_SIZE, Lease
 
     pattern = str(directory / "*.parquet")
+    if is_remote:
+        pattern = f"{CountedStore.protocol}://{pattern}"
     stream = load_dataset("parquet", data_files=pattern, split="train", streaming=True, cache_dir=str(directory))
     split = SplitStream(stream.shuffle(seed=0).map(lambda batch: {"size": list(map(len, batch["text"]))}, batched=True))
     before = peak_megabytes()
@@ -68,6 +71,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=int, default=800, help="size of the large files, at least 40")
     parser.add_argument("--share", type=float, default=0.2, help="how much of each file to read")
+    parser.add_argument("--remote", action="store_true", help="read through the store of parquet_traffic.py")
     args = parser.parse_args()
     is_met = True
     for layout, is_one_group in (("row groups of 4 MB", False), ("one row group", True)):
@@ -76,7 +80,7 @@ def main() -> int:
             with tempfile.TemporaryDirectory() as name, ProcessPoolExecutor(1, get_context("spawn")) as worker:
                 write_files(Path(name), megabytes, is_one_group=is_one_group)
                 num_rows = int(args.share * pq.read_metadata(Path(name) / "0.parquet").num_rows)
-                before, peak = worker.submit(read_files, Path(name), num_rows).result()
+                before, peak = worker.submit(read_files, Path(name), num_rows, args.remote).result()
             print(f"{layout}, files of {megabytes} MB: peak {peak:.0f} MB, {before:.0f} MB before reading", flush=True)
             peaks.append(peak)
         print(f"{layout}: ratio {peaks[1] / peaks[0]:.2f}")

@@ -16,12 +16,15 @@ import pyarrow as pa
 import pyarrow.dataset
 import pyarrow.parquet as pq
 from datasets.packaged_modules.parquet.parquet import Parquet
+from fsspec.spec import AbstractBufferedFile
 
+from hf_diloco.core.spans import Span
+from hf_diloco.data.readers.files.remote_file import RemoteFile
 from hf_diloco.data.readers.files.storage import builder_of, open_binary
 
 logger = logging.getLogger(__name__)
 
-_BUFFER_BYTES = 8 << 20  # of each column; smaller reads would mean more requests to a remote store
+_BUFFER_BYTES = 8 << 20  # of each column, or of several small row groups; less would mean more requests to a store
 _TABLE_BYTES = 1 << 20
 _MAX_TABLE_ROWS = 1024  # the size of a row is underestimated if its values are stored in a dictionary
 
@@ -57,7 +60,8 @@ def _generate_tables(
 ) -> Iterator[tuple[int, Any]]:
     for path, row_groups in zip(files, row_groups_list, strict=True):
         try:
-            with open_binary(builder, path) as file:
+            with open_binary(builder, path) as opened:
+                file = RemoteFile(opened) if isinstance(opened, AbstractBufferedFile) else opened
                 yield from enumerate(map(builder._cast_table, _tables(file, row_groups, builder.config)))
         except ValueError as error:
             if builder.config.on_bad_files == "error":
@@ -66,7 +70,7 @@ def _generate_tables(
             logger.log(level, "Skipping the rest of %s, as on_bad_files asks: %s", path, error)
 
 
-def _tables(file: IO[bytes], row_groups: Sequence[int] | None, config: Any) -> Iterator[Any]:
+def _tables(file: IO[bytes] | RemoteFile, row_groups: Sequence[int] | None, config: Any) -> Iterator[Any]:
     parquet = pq.ParquetFile(file, pre_buffer=False, buffer_size=_BUFFER_BYTES)
     if missing := sorted(set(config.columns or ()) - set(parquet.schema_arrow.names)):
         raise ValueError(f"The file lacks the columns {missing}.")
@@ -78,10 +82,33 @@ def _tables(file: IO[bytes], row_groups: Sequence[int] | None, config: Any) -> I
         matching = {group.id for group in fragment.subset(filter=condition).row_groups}  # judged by their statistics
         row_groups = [number for number in row_groups if number in matching]
         columns = None  # the condition may use any of them
-    for number in row_groups:
+    for index, number in enumerate(row_groups):
+        if isinstance(file, RemoteFile):
+            _prefetch(file, parquet.metadata, row_groups[index:])
         group = parquet.metadata.row_group(number)
         num_rows = min(max(_TABLE_BYTES * group.num_rows // max(group.total_byte_size, 1), 1), _MAX_TABLE_ROWS)
         for batch in parquet.iter_batches(num_rows, [number], columns, use_threads=False):
             table = pa.Table.from_batches([batch])
             table = table if condition is None else table.filter(condition)
             yield table if config.columns is None else table.select(config.columns)
+
+
+def _prefetch(file: RemoteFile, metadata: Any, row_groups: Sequence[int]) -> None:
+    """Fetch the next small row groups in one request, instead of one for each of their columns."""
+    start, stop = _byte_range(metadata.row_group(row_groups[0]))
+    if file.holds((start, stop)) or stop - start > _BUFFER_BYTES:
+        return
+    for number in row_groups[1:]:
+        _, next_stop = _byte_range(metadata.row_group(number))
+        if not stop <= next_stop <= start + _BUFFER_BYTES:
+            break
+        stop = next_stop
+    file.prefetch((start, stop))
+
+
+def _byte_range(group: Any) -> Span:
+    starts, stops = [], []
+    for column in map(group.column, range(group.num_columns)):
+        starts.append(column.dictionary_page_offset or column.data_page_offset)
+        stops.append(starts[-1] + column.total_compressed_size)
+    return min(starts, default=0), max(stops, default=0)
