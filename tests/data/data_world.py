@@ -85,6 +85,8 @@ class World:
         self.updates = {}
         self.files = {}  # the length of each file of a stream of shards
         self.num_preprocessed = 0  # examples of those files
+        self.reader_speed = 3  # how many times as fast one reader preprocesses as its learner trains
+        self.waits_for_readers = False  # whether discarding the start of a file delays the step
         self.corrupt = {}  # by file, the offset from which it cannot be read
         self.failure = lambda learner, epoch, example: None  # "crash" or "nan" if training on the example fails
         self.bookmark = ""  # of the checkpoints that learners start from
@@ -476,6 +478,11 @@ class SimulatedFile:
             lease.offsets[0][0], self.world.files[self.name], self.world.corrupt.get(self.name, FILE_SIZE)
         )
         self.world.num_preprocessed += self.offset
+        example_seconds = learner.step_seconds / learner.spec.step_size / self.world.reader_speed
+        self.seconds = self.world.files[self.name] * example_seconds
+        if self.world.waits_for_readers:
+            step = len(learner.batches)
+            learner.pauses[step] = learner.pauses.get(step, 0) + self.offset * example_seconds
 
     def next_example(self):
         if self.offset == self.world.corrupt.get(self.name):

@@ -370,3 +370,25 @@ def test_sources_with_equal_file_names_are_told_apart_by_their_samples():
         world.data.join(learner_id, hello("new", sharded(FILES, FILES, samples=samples)), has_started=True)
     assert [reader.components for reader in world.data.snapshot().readers.values()] == [(0, 1), (0, 1), (1, 0)]
     assert len(world.data.coverage()) == 1
+
+
+@pytest.mark.parametrize(("reader_speed", "is_early"), [(1, True), (1000, False)])
+def test_reader_starts_the_next_pass_only_if_sharing_a_file_would_take_long(reader_speed, is_early):
+    files = {"short": 160, "medium": 240, "long": 280}
+    world = make_world(files, total_steps=130, speeds=(1, 1, 1))
+    world.reader_speed, world.waits_for_readers, world.tick_seconds = reader_speed, True, 1
+    world.run(until=58)
+    num_ahead = sum(epoch > 0 for epoch, _ in world.in_global_model())
+    assert world.data.coverage()[0].sources[0].num_ahead == num_ahead
+    assert (num_ahead > 0) == is_early
+    _, first, _ = finish(world)
+    assert first == examples_of(files)
+    assert max(world.reads().values()) == 1
+    assert ["begin the next pass" in text for text in world.warnings] == [True] * is_early
+
+
+def test_readers_get_at_most_one_pass_ahead_of_a_huge_file():
+    world = make_world({"a": 80, "b": 80, "huge": 10**6}, total_steps=150, speeds=(1, 1, 1))
+    world.reader_speed, world.tick_seconds = 0.1, 1
+    world.run()
+    assert {epoch for epoch, _ in world.reads()} == {0, 1}

@@ -35,6 +35,7 @@ def random_run(seed):
     world = World(spec, total_steps=num_steps)
     world.files = {file: length for source in sources for file, length in source.items()}
     world.deadline, world.tick_seconds = 10_000, 1.0
+    world.reader_speed = 100  # so that sharing a file is always worth the wait
 
     def start(learner_id, step_seconds, pauses):
         world.start(learner_id, step_seconds)

@@ -142,6 +142,8 @@ class FileWant(NamedTuple):
     num_open: int = 1  # files that it mixes
     num_files: int = 2  # including those that wait for an open one to end
     held: Spans = ()  # what it holds now
+    preprocess_seconds: float = 0.0  # that the reader takes for an example; 0 until one of the learner's files ends
+    train_seconds: float = 0.0  # that the learner takes for an example
 
 
 class FileEnd(NamedTuple):
@@ -149,6 +151,7 @@ class FileEnd(NamedTuple):
 
     position: int
     is_error: bool = False
+    seconds: float = 0.0  # that reading and preprocessing the whole file took, if measured
 
 
 FaultKind = Literal["lost", "load", "non_finite", "shard", "row"]

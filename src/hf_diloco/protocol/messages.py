@@ -339,6 +339,7 @@ class DataLease:
     watched: Spans = ()  # held positions that may have caused a failure; see DataRequest.attempt
     bookmark: str = ""  # the first line of the run's bookmark, on request; see data/leases/bookmark.py
     bookmark_files: str = ""  # its second line, if that has changed
+    starts_pass_early: bool = False  # a reader leaves the rest of a pass to others; see data/leases/file_leases.py
 
     @property
     def spans(self) -> Spans:

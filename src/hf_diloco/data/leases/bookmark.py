@@ -42,7 +42,7 @@ def write_position(data: DatasetState) -> str:
 def write_files(data: DatasetState) -> str:
     """Return the second line of a bookmark. A new run tries unreadable files again, so they are not listed."""
     assert data.catalog is not None
-    components = [replace(component, readable={}) for component in data.catalog.components]
+    components = [replace(component, readable={}, num_by_epoch={}) for component in data.catalog.components]
     return msgspec.json.encode(replace(data.catalog, components=components)).decode()
 
 

@@ -29,6 +29,7 @@ from hf_diloco.protocol.data_records import (
 )
 
 _NUM_STRATA = 16
+_NUM_COUNTED_EPOCHS = 32
 
 
 class Era(NamedTuple):
@@ -51,6 +52,7 @@ class Component:
     samples: dict[str, str] = field(default_factory=dict)  # content digests by key
     name: str = ""
     num_trained: int = 0
+    num_by_epoch: dict[int, int] = field(default_factory=dict)  # trained examples of the latest epochs
 
     @property
     def num_shards(self) -> int:
@@ -72,6 +74,13 @@ class Component:
         slot, num_added = self.stop_of(epoch), len(indices) - num_known
         self.eras = [era for era in self.eras if era.first_slot < slot]
         self.eras += [Era(slot, epoch, num_known, num_added), Era(slot + num_added, epoch + 1, 0, len(indices))]
+
+    def count_trained(self, epoch: int, count: int) -> None:
+        """Record that ``count`` more examples of an epoch have been trained on."""
+        self.num_trained += count
+        self.num_by_epoch[epoch] = self.num_by_epoch.get(epoch, 0) + count
+        if len(self.num_by_epoch) > _NUM_COUNTED_EPOCHS:
+            del self.num_by_epoch[min(self.num_by_epoch)]
 
     def stop_of(self, epoch: int) -> int:
         """Return the first slot after an epoch."""

@@ -15,6 +15,7 @@ class SourceCoverage:
         num_trained: Number of its examples that were trained on. None if release 0.4.0 started the run.
         num_passes: Number of passes over the source that have begun.
         num_complete_passes: Number of passes of which every example has been trained on or skipped.
+        num_ahead: Number of trained examples that belong to a later pass than the first incomplete one.
     """
 
     name: str
@@ -22,12 +23,15 @@ class SourceCoverage:
     num_trained: int | None = None
     num_passes: int = 0
     num_complete_passes: int = 0
+    num_ahead: int = 0
 
     def __str__(self) -> str:
         parts = [] if self.num_trained is None else [f"{self.num_trained:,} examples trained"]
         parts.append(
             f"in pass {self.num_passes:,} ({self.num_complete_passes:,} complete)" if self.num_passes else "unread"
         )
+        if self.num_ahead:
+            parts.append(f"{self.num_ahead:,} read again before the end of pass {self.num_complete_passes + 1:,}")
         parts.append(f"{self.num_files:,} file{'s' * (self.num_files > 1)}" if self.num_files else "dropped")
         return f"{self.name}: {', '.join(parts)}"
 

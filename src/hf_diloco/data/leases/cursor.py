@@ -277,7 +277,8 @@ class DataCursor:
             seconds = max(_LEAD_SECONDS, _LEAD_ROUND_TRIPS * self._round_trip_seconds)
             lead_steps = min(max(math.ceil(seconds / progress.report().step_seconds), _MIN_LEAD_STEPS), _MAX_LEAD_STEPS)
         steps_left = max(progress.clock.total_steps - progress.clock.global_step, 1)
-        return Outlook(lead_steps, steps_left, size_of(self._allotted), self._num_read - self._num_read_at_request)
+        num_new = self._num_read - self._num_read_at_request
+        return Outlook(lead_steps, steps_left, size_of(self._allotted), num_new, progress.report().step_seconds)
 
     def _records_from(self, first: int) -> tuple[StepData, ...]:
         self._num_sent = self._first_record + len(self._records)

@@ -3,11 +3,16 @@
 A file can only be read forwards, so a reader is given the next window of the files that it already *follows*. When it
 needs another file, it gets one without followers. Only if the epoch has none left does it share a file, which costs
 each of its readers the preprocessing of the whole file. The next epoch starts when this one has no free position.
+
+There is one exception. A reader that joins a file first preprocesses and discards all that precedes its window, while
+all ranks of its learner wait. If that takes long and little of the epoch is left, it starts the next epoch instead, and
+the remaining files are finished by their present readers. No reader gets more than one epoch ahead in this way.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
@@ -17,6 +22,8 @@ from hf_diloco.data.leases.catalog import Catalog, split_by_file
 from hf_diloco.protocol.data_records import FILE_SIZE, FileWant, Lease, base_of
 
 _MAX_FILES_PER_WANT = 256  # ends the search in a source whose files are all empty
+_NEGLIGIBLE_WAIT_SECONDS = 10.0
+_MAX_WAIT_SHARE = 0.25  # of the time that training on the reader's part of the rest of the epoch takes
 
 Followed = dict[int, int]  # by the base of each file that a reader follows, the position after its latest window
 
@@ -30,6 +37,10 @@ class FileSupply:
         num_followers: The number of readers that follow each file, by base. It is updated in place.
         lengths: The number of examples of each file in an earlier epoch, by key, where it is known.
         unreadable: Returns the positions of the file at a base that this learner cannot read.
+        num_readers: The number of readers of the source, over all learners.
+
+    Attributes:
+        starts_pass_early: Whether a reader was sent to the next epoch to avoid a wait.
     """
 
     def __init__(
@@ -39,12 +50,15 @@ class FileSupply:
         num_followers: Counter[int],
         lengths: Mapping[str, int],
         unreadable: Callable[[int], Spans],
+        num_readers: int,
     ) -> None:
+        self.starts_pass_early = False
         self._catalog = catalog
         self._free = free
         self._num_followers = num_followers
         self._lengths = lengths
         self._unreadable = unreadable
+        self._num_readers = num_readers
         self._searched_until = 0  # every file with free positions before this one has a follower
 
     def serve(self, want: FileWant, followed: Followed) -> list[Lease]:
@@ -90,16 +104,50 @@ class FileSupply:
             if (base := self._unfollowed(epoch_stop, followed)) is None:
                 break
             followed[base] = base
-        if not followed:
-            others = filter(self._is_readable, self._files(0, epoch_stop)) if is_short else ()
-            shared = unfinished or {base: base for base in others}
-            if shared:
-                base = min(shared, key=self._cost_of_sharing)
-                followed[base] = shared[base]
+        if followed:
+            return
+        if unfinished:
+            base = min(unfinished, key=self._cost_of_sharing)
+            followed[base] = unfinished[base]
+        elif is_short and (base := self._file_to_join(want, epoch_stop)) is not None:
+            followed[base] = base
+
+    def _file_to_join(self, want: FileWant, epoch_stop: int) -> int | None:
+        """Choose a file for a reader that has none, when every file of the earliest epoch has a follower."""
+        current = list(filter(self._is_readable, self._files(0, epoch_stop)))
+        if not current:
+            return None
+        limit = self._max_discarded(want, current)
+        if near := [base for base in current if self._num_discarded(base) <= limit]:
+            return min(near, key=self._cost_of_sharing)
+        later = []
+        for base in filter(self._is_readable, self._files(epoch_stop, self._catalog.epoch_stop(epoch_stop))):
+            later.append(base)
+            if not self._num_followers[base]:
+                break
+        base = min([*current, *later], key=self._num_discarded)
+        self.starts_pass_early |= base >= epoch_stop
+        return base
+
+    def _max_discarded(self, want: FileWant, unfinished: list[int]) -> float:
+        """Return how many examples it is worth discarding to help with the unfinished files of an epoch."""
+        if not (self._lengths and want.preprocess_seconds > 0):
+            return math.inf
+        mean_length = statistics.fmean(self._lengths.values())
+        num_left = 0.0
+        for base in unfinished:
+            length = self._lengths.get(self._catalog.lease_of(self.ahead(base, base)).key, mean_length)
+            num_left += abs(length - self._num_discarded(base))  # the further beyond the mean, the longer it may go on
+        own_part = num_left / max(self._num_readers, 1)
+        seconds = max(_NEGLIGIBLE_WAIT_SECONDS, _MAX_WAIT_SHARE * own_part * want.train_seconds)
+        return seconds / want.preprocess_seconds
 
     def _cost_of_sharing(self, base: int) -> tuple[int, int]:
-        """Rank a file by its followers, then by the examples that a new reader has to preprocess and discard."""
-        return self._num_followers[base], self.ahead(base, base)[0][0] - base
+        return self._num_followers[base], self._num_discarded(base)
+
+    def _num_discarded(self, base: int) -> int:
+        """Count the examples that a new reader of a file has to preprocess before its first window."""
+        return self.ahead(base, base)[0][0] - base
 
     def _top_up(self, want: FileWant, followed: Followed, num_held: Counter[int]) -> list[Lease]:
         """Fill the window of each followed file. The files that wait for their turn at most double the total."""

@@ -71,18 +71,21 @@ class FilePositions(PositionMap):
         others = {who: set(own) for who, own in bases.items() if who != learner_id}
         leases: list[Lease] = []
         spare: list[Spare] = []
+        starts_pass_early = False
+        num_readers = len({(who, index) for who in demand.readers for index, _ in self._followed.get(who, ())})
         for source, number in enumerate(reader.components):
             free = SpanSet(list(chain.from_iterable(self._free_within(span_of(number), reader, demand.taken))))
             unreadable = partial(self._close_unreadable, demand)
-            supply = FileSupply(self._catalog, free, num_followers, self._lengths[number], unreadable)
+            supply = FileSupply(self._catalog, free, num_followers, self._lengths[number], unreadable, num_readers)
             leases += self._windows(supply, demand, source)
+            starts_pass_early |= supply.starts_pass_early
             spare += self._spare_windows(supply, learner_id, source, others)
             spare += (Spare(lease._replace(component=source)) for lease in self._spare_files(supply, demand))
         is_scarce = any(len(own) < 2 for own in self._followed[learner_id].values())  # it has no file in reserve
         files = "" if learner_id in self._has_files else write_files(self.data)
         self._has_files.add(learner_id)
         bookmark = write_position(self.data) if files or request.wants_bookmark else ""
-        return Offer(tuple(leases), tuple(spare), is_scarce, bookmark, files)
+        return Offer(tuple(leases), tuple(spare), is_scarce, bookmark, files, starts_pass_early)
 
     def free(self, reader: Reader, taken: SpanSet) -> list[Span]:
         return self._free_within((0, len(self._catalog.components) * COMPONENT_SIZE), reader, taken)
@@ -93,7 +96,7 @@ class FilePositions(PositionMap):
 
     def mark_trained(self, spans: Spans) -> None:
         for start, stop in self.data.trained.missing(spans):
-            self._catalog.components[start // COMPONENT_SIZE].num_trained += stop - start
+            self._catalog.components[start // COMPONENT_SIZE].count_trained(self._catalog.epoch_of(start), stop - start)
         super().mark_trained(spans)
 
     def progress(self, taken: SpanSet, num_pending: Iterable[int]) -> int:
@@ -114,12 +117,14 @@ class FilePositions(PositionMap):
         epochs = catalog.current_epochs(trained)
         for number, component in enumerate(catalog.components):
             first_untrained, _ = trained.missing([span_of(number)])[0]
+            num_complete = catalog.epoch_of(first_untrained)
             yield SourceCoverage(
                 name=component.name or str(number),
                 num_files=size_of(component.listed.get(catalog.newest, ())),
                 num_trained=component.num_trained if is_counted else None,
                 num_passes=epochs[number] + 1 if trained.common([span_of(number)]) else 0,
-                num_complete_passes=catalog.epoch_of(first_untrained),
+                num_complete_passes=num_complete,
+                num_ahead=sum(count for epoch, count in component.num_by_epoch.items() if epoch > num_complete),
             )
 
     def _followed_bases(self, learner_id: int, reader: Reader) -> list[int]:

@@ -62,6 +62,8 @@ class FileStock(Stock):
         weights = files.weights or (1.0,) * len(sources)
         self._num_read = [_MIN_LEAD_STEPS * spec.step_size * weight / sum(weights) for weight in weights]
         self._num_steps = 0
+        self._num_preprocessed = [0] * len(sources)  # examples of the files that have ended
+        self._preprocess_seconds = [0.0] * len(sources)  # that those files took
         self._leases: list[Lease] = []
         self._revoked: list[Span] = []
         self._spare: list[Spare] = []
@@ -114,10 +116,13 @@ class FileStock(Stock):
         rest = [rest_of_file(end.position)]
         self._ends.append(end)
         self._unleased.add(rest)
-        for holding in self._holdings.values():
+        for need, holding in self._holdings.items():
             if holding.held.common(rest):
                 holding.held.remove(rest)
                 holding.ended_at.append(self._num_steps)
+                if end.seconds:
+                    self._num_preprocessed[need.source] += end.position % FILE_SIZE
+                    self._preprocess_seconds[need.source] += end.seconds
 
     def read(self, spans: Spans, dropped: Spans) -> int:
         self._num_steps += 1
@@ -144,7 +149,17 @@ class FileStock(Stock):
             holding.num_wanted = math.ceil(num_examples * self._num_read[need.source] / sum(self._num_read))
             # One file waits for the next that ends, and as many more as have ended recently.
             num_files = num_open + max(sum(step > self._num_steps - lead_steps for step in holding.ended_at), 1)
-            wants.append(FileWant(*need, holding.num_wanted, num_open, num_files, tuple(holding.held)))
+            want = FileWant(
+                need.reader,
+                need.source,
+                num_examples=holding.num_wanted,
+                num_open=num_open,
+                num_files=num_files,
+                held=tuple(holding.held),
+                preprocess_seconds=self._preprocess_seconds[need.source] / max(self._num_preprocessed[need.source], 1),
+                train_seconds=outlook.step_seconds / self._step_size,
+            )
+            wants.append(want)
         ends = tuple(end.position for end in self._ends if not end.is_error)
         # The syncer may never answer, and the spare positions must then not be used twice.
         self._spare = [one._replace(lease=one.lease.within(self._unused(one))) for one in self._spare]

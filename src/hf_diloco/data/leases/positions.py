@@ -34,6 +34,7 @@ class Offer(NamedTuple):
     is_scarce: bool
     bookmark: str = ""
     bookmark_files: str = ""
+    starts_pass_early: bool = False
 
 
 class PositionMap(ABC):

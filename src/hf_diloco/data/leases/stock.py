@@ -20,6 +20,7 @@ class Outlook(NamedTuple):
     steps_left: int
     num_allotted: int  # positions in the dataloader
     num_new: int  # positions read since the last request
+    step_seconds: float = 0.0
 
 
 class Wanted(NamedTuple):

@@ -44,6 +44,7 @@ class Distribution:
         self._tape = tape
         self._ledger = DataLedger(run_spec.config)
         self._bad_data = BadData(run_spec, links, tape, directory)
+        self._has_warned_of_early_pass = False
         self._estimated_at = -math.inf
 
     def snapshot(self) -> DataState:
@@ -177,6 +178,8 @@ class Distribution:
             self._tape.record(events.Data(learner_id=learner_id, report=report))
         if lease is not None:
             self._links.send([learner_id], lease)
+            if lease.starts_pass_early:
+                self._warn_of_early_pass(learner_id)
         return message
 
     def num_records(self, learner_id: int) -> int:
@@ -221,6 +224,16 @@ class Distribution:
                 f"{repeats}. To cover all data, give every learner the whole dataset, set the length in epochs, and "
                 "keep at least one learner running to the end.",
                 learner_ids,
+            )
+
+    def _warn_of_early_pass(self, learner_id: int) -> None:
+        if not self._has_warned_of_early_pass:
+            self._has_warned_of_early_pass = True
+            self._tape.warn(
+                "Some readers begin the next pass over the training stream before this one is complete, because its "
+                "last files are too large to share without long waits. `hf-diloco status` counts the examples that "
+                "are read again early. To avoid this in a new run, use smaller files, or reshard() for Parquet.",
+                [learner_id],
             )
 
     def _as_stored(self, spec: DataSpec) -> DataSpec:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -54,6 +55,7 @@ class OpenFile:
 
     Attributes:
         error: The exception that ended the file early, if any.
+        seconds: The time spent on reading and preprocessing, without failed attempts.
     """
 
     def __init__(self, stream: SplitStream, lease: Lease, seed: int, findings: Findings) -> None:
@@ -77,9 +79,11 @@ class OpenFile:
             ConnectionError: The file could not be reached for several minutes.
         """
         while not self._ready and self._unread and not self._has_ended and self.error is None:
+            started_at = time.monotonic()
             try:
                 with self._randomness:
                     self._read_chunk()
+                self.seconds += time.monotonic() - started_at
             except Exception as error:
                 self._retry(error)
         if self._ready:
@@ -93,6 +97,7 @@ class OpenFile:
         return None
 
     def _open(self) -> None:
+        self.seconds = 0.0
         self._tally = Tally()
         self._randomness = PrivateRandomness(self._seed)
         self._examples = self._stream.examples(self._shard, self._seed, self._tally)

@@ -104,19 +104,19 @@ class Windows:
         while example is not None and base + example.offset < position:  # leased to another reader
             example = file.opened.next_example()
         if example is None:
-            self._finish(base, is_error=file.opened.error is not None)
+            self._finish(base, file.opened)
         else:
             file.position = position + 1
             file.unread.remove([(position, position + 1)])
         return Taken(file.opened, example)
 
-    def _finish(self, base: int, *, is_error: bool) -> None:
+    def _finish(self, base: int, opened: OpenFile) -> None:
         del self._files[base]
-        if is_error:
+        if opened.error is not None:
             self._ends.append(FileEnd(base + self._findings.failed[-1].offset, is_error=True))
             return
         _, self._lengths[base] = self._findings.ended[-1]
-        self._ends.append(FileEnd(base + self._lengths[base]))
+        self._ends.append(FileEnd(base + self._lengths[base], seconds=opened.seconds))
         if len(self._lengths) > _MAX_KNOWN_ENDS:
             del self._lengths[next(iter(self._lengths))]
 
