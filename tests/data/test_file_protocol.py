@@ -377,7 +377,7 @@ def test_reader_starts_the_next_pass_only_if_sharing_a_file_would_take_long(read
     files = {"short": 160, "medium": 240, "long": 280}
     world = make_world(files, total_steps=130, speeds=(1, 1, 1))
     world.reader_speed, world.waits_for_readers, world.tick_seconds = reader_speed, True, 1
-    world.run(until=58)
+    world.run(until=52)
     num_ahead = sum(epoch > 0 for epoch, _ in world.in_global_model())
     assert world.data.coverage()[0].sources[0].num_ahead == num_ahead
     assert (num_ahead > 0) == is_early

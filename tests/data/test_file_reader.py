@@ -192,6 +192,16 @@ def test_key_survives_a_new_commit_or_signature(pattern):
     assert keys_of([name_of([pattern.format("0" * 40)])]) == keys_of([name_of([pattern.format("1" * 40)])])
 
 
+def test_text_files_of_equal_name_and_size_are_told_apart_wherever_they_are(tmp_path):
+    def keys_in(folders):
+        for folder, text in zip(folders, "xy", strict=True):
+            (tmp_path / folder).mkdir()
+            (tmp_path / folder / "0.txt").write_text(text)
+        return keys_of([name_of([tmp_path / folder / "0.txt"]) for folder in folders])
+
+    assert keys_in("ab") == keys_in("dc")
+
+
 def test_batches_mix_several_shards():
     source = describe(generated(), batch_size=4)
     read = islice(batches(open_reader(source), whole_shards(source, 0)), 8)

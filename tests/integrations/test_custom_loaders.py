@@ -1,8 +1,10 @@
 """Tests for distributing dataloaders with custom samplers, and for the fallback when that is not possible."""
 
 import itertools
+import pickle
 import random
 from collections import Counter
+from pathlib import Path
 from types import SimpleNamespace
 
 import datasets
@@ -125,9 +127,9 @@ def with_loader(run, learner_id, make, **arguments):
     return trainer
 
 
-def describe(loader, batches_per_step=1, rank=0, num_ranks=1):
+def describe(loader, batches_per_step=1, rank=0, num_ranks=1, group=None):
     accelerator = SimpleNamespace(process_index=rank, num_processes=num_ranks, device=None, non_blocking=False)
-    return source_of(loader, accelerator, batches_per_step)
+    return source_of(loader, accelerator, batches_per_step, group=group)
 
 
 def read_epoch(source, epoch=0):
@@ -326,6 +328,40 @@ def test_dispatched_stream_is_shared_only_if_all_ranks_have_it(monkeypatch):
     assert agree(ROWS, ROWS[::-1]) is None
 
 
+def ranks_in_turn(monkeypatch, num_ranks):
+    """Return the group of each rank, for ranks that run one after the other and receive a broadcast of the first."""
+    sent = []
+
+    def broadcast(objects, src, group):
+        sent.append(pickle.dumps(objects))
+        objects[:] = pickle.loads(sent[0])
+
+    monkeypatch.setattr("torch.distributed.broadcast_object_list", broadcast)
+    return [SimpleNamespace(rank=lambda rank=rank: rank) for rank in range(num_ranks)]
+
+
+@pytest.mark.parametrize(("suffix", "num_hashed"), [("jsonl", 0), ("bin", 20)])
+def test_only_rank_zero_opens_files_to_describe_a_stream(monkeypatch, tmp_path, suffix, num_hashed):
+    files, hashed, log = [str(tmp_path / f"{number}.{suffix}") for number in range(20)], [], tmp_path / "opened"
+    for file in files:
+        Path(file).write_text(file)
+
+    def rows(files):
+        for file in files:
+            log.write_text(f"{log.read_text()}{file}\n")
+            yield from ({"text": f"{file} {row}"} for row in range(40))
+
+    monkeypatch.setattr("hf_diloco.data.readers.files.names._content_digest", lambda path: hashed.append(path) or path)
+    PartialState(cpu=True)
+    stream = datasets.IterableDataset.from_generator(rows, gen_kwargs={"files": files})
+    specs = set()
+    for rank, group in enumerate(ranks_in_turn(monkeypatch, 3)):
+        log.write_text("")
+        specs.add(describe(DataLoaderDispatcher(stream, batch_size=2), 1, rank, 3, group).spec)
+        assert len(set(log.read_text().splitlines())) <= (0 if rank else 4)
+    assert (len(specs), len(hashed)) == (1, num_hashed)
+
+
 @pytest.mark.parametrize("batch_size", [None, 2])
 def test_other_ranks_do_not_read_a_dispatched_queue(monkeypatch, batch_size):
     class Queue(IterableDataset):
@@ -333,14 +369,12 @@ def test_other_ranks_do_not_read_a_dispatched_queue(monkeypatch, batch_size):
             while True:
                 yield rows.pop()
 
-    sent, rows = [], ROWS * 9
-    monkeypatch.setattr(
-        "hf_diloco.data.sources.inspection.broadcast_object_list", lambda own: sent.append(own) or sent[0]
-    )
+    rows = ROWS * 9
+    groups = ranks_in_turn(monkeypatch, 2)
     PartialState(cpu=True)
     for rank in range(2):
         with pytest.raises(NotDistributableError, match="rank 0 cannot" if rank else None):
-            describe(DataLoaderDispatcher(Queue(), batch_size=batch_size), rank=rank, num_ranks=2)
+            describe(DataLoaderDispatcher(Queue(), batch_size=batch_size), rank=rank, num_ranks=2, group=groups[rank])
         rows.clear()
 
 

@@ -236,7 +236,8 @@ def test_undistributed_stream_is_reseeded_only_if_it_draws_each_example(monkeypa
     monkeypatch.setattr(distribution, "_agree", lambda source, group: None)  # as if the ranks had different seeds
     plugin = DiLoCoPlugin(syncer="stateful-data:1", learner_id=1)
     assert (
-        len(distribution.agree_on_source(partial(describe, prepared(kind())), plugin, None).generators) == num_reseeded
+        len(distribution.agree_on_source(lambda group: describe(prepared(kind())), plugin, None).generators)
+        == num_reseeded
     )
 
 

@@ -112,7 +112,7 @@ class Script:
             resumed_from=saved.get("run_key", ""),
             work_record=saved.get("work", ""),
             is_training=lambda _: True,
-            source=None if self.scenario.data == "own" else partial(self._source, saved),
+            source=None if self.scenario.data == "own" else lambda group: self._source(saved),
         )
         self.job.clocks.append(member.learner.clock)
         member.join()

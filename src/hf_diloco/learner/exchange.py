@@ -32,6 +32,7 @@ from hf_diloco.learner.data.client import DataClient
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.protocol.learner.state import Action, LearnerState, Operation
 from hf_diloco.protocol.message_json import from_wire, to_wire
@@ -111,6 +112,7 @@ class Exchange:
         self.final_buffers = b""
         self.constants = ConstantsClient({})
         self.data: DataClient | None = None  # set when training begins, if the run distributes data
+        self.with_content_keys: Callable[[], DataSpec] | None = None  # answers SendContentKeys
         self.fatal: Exception | None = None
         self._learner_id = learner_id
         self._link = link
@@ -330,6 +332,10 @@ class Exchange:
             self.send(request)
         if isinstance(message, ms.Notice):
             self._notices.put(message.text)
+        elif isinstance(message, ms.SendContentKeys) and self.with_content_keys is not None:
+            spec = self.with_content_keys()
+            with self._changed:
+                self.send(self.progress.hello_with(spec))
         elif isinstance(message, ms.Released) and payload is not None:
             self.final_buffers = payload.numpy().tobytes()
         elif isinstance(message, ms.Refused):

@@ -68,6 +68,7 @@ class Leader(Rank):
         ranks: The object used to communicate with the other ranks of a multi-process learner.
         data: A description of the training set, if the syncer distributes the data.
         bookmark: The position in a stream of shards that the checkpoint holds. A new run starts there.
+        with_content_keys: A function that completes ``data`` for a run that knows local files by their content.
         resumed_from: The run key that the checkpoint holds.
         work_record: The result of :meth:`work_record` in the learner's last checkpoint.
     """
@@ -87,6 +88,7 @@ class Leader(Rank):
         ranks: Ranks | None = None,
         data: DataSpec | None = None,
         bookmark: str = "",
+        with_content_keys: Callable[[], DataSpec] | None = None,
         resumed_from: str = "",
         work_record: str = "",
     ) -> None:
@@ -123,6 +125,7 @@ class Leader(Rank):
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
         # A checkpoint's buffers are newer than the initial ones that the run stores.
         self._exchange.constants = ConstantsClient(parameters.shared_digests(with_buffers=not resumed_at))
+        self._exchange.with_content_keys = with_content_keys
         self._overwrite_check = OverwriteCheck(parameters.trainable)
         self._join_timeout: JoinTimeout
         self._drain: Drain | None = None
@@ -172,6 +175,9 @@ class Leader(Rank):
         if continued is None:
             check_healed(exchange, self._parameters)
         if self._data_spec is not None and self.data_plan is not None:
+            files = self.data_plan.spec.shards
+            if files is not None and files.version == 1 and exchange.with_content_keys is not None:
+                self._data_spec = exchange.with_content_keys()
             cursor = DataCursor(self.learner_id, self._data_spec, self.data_plan)
             if continued is not None and self._saved is not None and self._saved.data is not None:
                 cursor.restore(self._saved.data, continued.trained.steps)

@@ -66,6 +66,7 @@ class FileList(NamedTuple):
     names: tuple[str, ...] = ()  # of each source, for the status
     weights: tuple[float, ...] = ()  # of each source
     num_prefetched: int = 0  # examples that a reader loads before they are trained on
+    content_keys: tuple[str, ...] | None = ()  # the keys of version 1, if they differ; None until the syncer asks
 
     @property
     def component_numbers(self) -> tuple[int, ...]:
@@ -79,14 +80,16 @@ class FileList(NamedTuple):
 
     def as_version(self, version: int) -> FileList:
         """Return this list with the keys that a run of the given version uses."""
-        if version or not self.former_keys:
-            return self._replace(version=version, former_keys=())
+        other_keys = {0: self.former_keys, 1: self.content_keys}.get(version)
+        files = self._replace(version=version, former_keys=(), content_keys=())
+        if not other_keys:
+            return files
         samples: list[tuple[str, str]] = []
-        for source, (keys, former_keys) in enumerate(zip(self.keys, self.former_keys, strict=False)):
+        for source, (keys, former_keys) in enumerate(zip(self.keys, other_keys, strict=False)):
             digests = self.samples_of(source)
             pairs = zip(split_keys(keys), split_keys(former_keys), strict=False)
             samples += ((f"{source}:{former}", digests[key]) for key, former in pairs if key in digests)
-        return self._replace(version=0, keys=self.former_keys, former_keys=(), samples=tuple(samples))
+        return files._replace(keys=other_keys, samples=tuple(samples))
 
     def without_files(self) -> FileList:
         """Return the part of this description that the syncer sends to every learner."""
@@ -214,6 +217,11 @@ class DataSpec(NamedTuple):
     shards: FileList | None = None  # of a stream; in a plan, set only if the run leases it by file
     num_copies: int = 1  # positions per example, for a sampler that repeats each example
     block_size: int = 0  # if set, leases are multiples of it instead of step_size
+
+    @property
+    def lacks_content_keys(self) -> bool:
+        """Whether the learner has to hash its files before a run with keys of version 1 can recognize them."""
+        return self.shards is not None and self.shards.content_keys is None
 
     def position_after(self, num_steps: int) -> int:
         """Return the number of examples that a single learner reads in ``num_steps`` steps."""

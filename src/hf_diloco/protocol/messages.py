@@ -299,6 +299,11 @@ class SendValues:
 
 
 @dataclass(frozen=True, kw_only=True)
+class SendContentKeys:
+    """Asks a learner to repeat its ``Hello`` with the keys by which a run of release 0.5.0 knows local files."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Refused:
     """Tells a learner that the syncer has rejected it, and why."""
 
@@ -480,7 +485,7 @@ Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
     | TrainedExamples
-    | Welcome | SendValues | Refused | Start | Ask | Evaluate | UpdateRefused
+    | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl
 )  # fmt: skip

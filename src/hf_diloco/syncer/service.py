@@ -325,6 +325,9 @@ class Syncer:
             self._admit(learner_id, hello)
 
     def _admit(self, learner_id: int, hello: ms.Hello) -> None:
+        if self._run.data.needs_content_keys(hello):
+            self._links.send([learner_id], ms.SendContentKeys())
+            return
         if refusal := self._run.refusal_by_history(hello):
             if refusal.is_run_lost:
                 self._reject_other_run(learner_id, hello, refusal.reason)

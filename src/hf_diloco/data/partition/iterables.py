@@ -45,3 +45,8 @@ def use_content_by_default(dataset: Any) -> None:
     for part in parts_of(dataset):
         if isinstance(part, IterablePartition) and part.by_content is None:
             part.by_content = True
+
+
+def selects_by_content(dataset: Any) -> bool:
+    """Return whether a dataset contains a partition by content, which keeps unequally many examples on each rank."""
+    return any(isinstance(part, IterablePartition) and part.by_content for part in parts_of(dataset))

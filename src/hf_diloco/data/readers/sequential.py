@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain, cycle
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
 from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
+from hf_diloco.data.sources.batch_stream import BatchStream
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
-from hf_diloco.protocol.data_records import DataPlan
+from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 
 logger = logging.getLogger(__name__)
 
 _CHECK_EVERY = 1 << 16  # examples of a stream, in addition to every power of two
+_REPORT_SKIPPING_SECONDS = 30.0
 
 
 class StreamReader:
     """Loads batches from an iterable dataset, skipping the examples that are assigned to other learners.
 
     The stream is read under a private random state, so that an order from the global generators is the same everywhere.
+
+    Args:
+        source: The stream and its batching settings.
+        plan: The syncer's plan for it.
+        group: A gloo group of the learner's ranks. If each has its own batches, an epoch ends with the shortest.
     """
 
-    def __init__(self, source: Source, plan: DataPlan) -> None:
+    def __init__(self, source: Source, plan: DataPlan, group: dist.ProcessGroup | None = None) -> None:
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
@@ -36,6 +46,7 @@ class StreamReader:
         self.loading: Spans = ()  # the positions of the batch that is being collated
         self.num_prefetched = 1 if source.drop_last else 0
         self._source = source
+        self._group = group if isinstance(source.dataset, BatchStream) and source.num_ranks == 1 else None
         self._spec = plan.spec
         self._loader: Iterable[Any] = DataLoader(
             source.dataset,
@@ -71,7 +82,7 @@ class StreamReader:
                     examples += found
                     positions.extend(self.queue.take(1))
                 else:
-                    span = span[0], self._position
+                    span = span[0], self.epoch_ends[epoch]
             if not examples or (source.drop_last and len(examples) < source.batch_size):
                 self.dropped.extend(positions)
                 return
@@ -83,6 +94,7 @@ class StreamReader:
     def close(self) -> None:
         """Stop the DataLoader workers."""
         self._loader = ()
+        self._group = None
         self._examples = iter(())
 
     def _start(self, epoch: int) -> None:
@@ -109,9 +121,25 @@ class StreamReader:
 
     def _read(self, epoch: int, span: Span, position: int) -> list[Any]:
         """Return the example at ``position`` as a one-element list, or an empty list if the epoch ends earlier."""
+        own_end = UNLIMITED
+        try:
+            found = self._advance(epoch, span, position)
+            own_end = UNLIMITED if found else self._position
+        finally:  # a rank that fails must not leave the others waiting here
+            end = minimum_over_ranks(own_end, self._group)
+        if end == UNLIMITED:
+            return found
+        if own_end > end:
+            warn_of_unequal_ranks()
+        self._end_epoch(epoch, span, end)
+        return []
+
+    def _advance(self, epoch: int, span: Span, position: int) -> list[Any]:
+        """Read this rank's stream up to ``position``, and return the example there if it has one."""
         if epoch != self._epoch or position < self._position:
             self._start(epoch)
             self._position = span[0]
+        report_at = time.monotonic() + _REPORT_SKIPPING_SECONDS
         with self._randomness:
             for example in self._examples:
                 self._position += 1
@@ -120,7 +148,21 @@ class StreamReader:
                     self.checks.append((digest_of(epoch, count), digest_of(content_of(example))))
                 if self._position > position:
                     return [example]
-        size = self._position - span[0]
+                if time.monotonic() >= report_at:
+                    report_at = time.monotonic() + _REPORT_SKIPPING_SECONDS
+                    self._report_skipping(count, position - span[0])
+        return []
+
+    def _report_skipping(self, num_done: int, num_needed: int) -> None:
+        if not dist.is_initialized() or dist.get_rank() == 0:
+            unit = "batches" if isinstance(self._source.dataset, BatchStream) else "examples"
+            logger.warning(
+                "The training stream can only be read from the start of an epoch. Skipping to the run's position: %s.",
+                f"{num_done:,} of {num_needed:,} {unit}",
+            )
+
+    def _end_epoch(self, epoch: int, span: Span, end: int) -> None:
+        size = end - span[0]
         if epoch < len(self.epoch_ends):
             raise ConfigError(
                 f"The training stream ended after {size:,} examples, but had {size_of([span]):,} earlier in this run. "
@@ -131,5 +173,4 @@ class StreamReader:
                 f"Epoch {epoch} of the training stream has {size} examples, too few for a batch of "
                 f"{self._source.batch_size}. Use more data or turn drop_last off."
             )
-        self.epoch_ends += (self._position,)
-        return []
+        self.epoch_ends += (end,)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
+import datasets
 import torch
+import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.data_loader import (
     BatchSamplerShard,
@@ -17,7 +19,6 @@ from accelerate.data_loader import (
     SeedableRandomSampler,
     SkipBatchSampler,
 )
-from accelerate.utils import broadcast_object_list
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -37,7 +38,7 @@ from hf_diloco.data.sources.custom_loaders import (
 from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.data.sources.probe import UnorderedStreamError
 from hf_diloco.data.sources.samplers import NotDistributableError
-from hf_diloco.data.sources.source import Source
+from hf_diloco.data.sources.source import FileSurvey, Source
 from hf_diloco.data.sources.streams import described, without_rank_split
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.errors import ConfigError
@@ -46,7 +47,14 @@ from hf_diloco.protocol.data_records import DataSpec, Order
 __all__ = ["NotDistributableError", "source_of"]
 
 
-def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stream: Any = None) -> Source:
+def source_of(
+    loader: Any,
+    accelerator: Accelerator,
+    batches_per_step: int,
+    stream: Any = None,
+    *,
+    group: dist.ProcessGroup | None = None,
+) -> Source:
     """Build a ``Source`` that describes the dataset and batching of a training dataloader.
 
     Args:
@@ -54,6 +62,7 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
         accelerator: The learner's ``Accelerator``.
         batches_per_step: The number of gradient accumulation steps.
         stream: The original iterable dataset, before Accelerate sharded it across ranks, if available.
+        group: A gloo group of the learner's ranks, all of which must make this call, or None to inspect alone.
 
     Raises:
         NotDistributableError: The data cannot be distributed without changing how the dataloader samples it.
@@ -61,21 +70,25 @@ def source_of(loader: Any, accelerator: Accelerator, batches_per_step: int, stre
     """
     try:
         with without_tokenizer_threads():
-            return _inspect(loader, accelerator, batches_per_step, stream)
+            return _inspect(loader, accelerator, batches_per_step, stream, group)
     except UnorderedStreamError:
         use_content_by_default(getattr(loader, "dataset", loader))
         raise
 
 
-def _inspect(loader: Any, accelerator: Accelerator, batches_per_step: int, stream: Any) -> Source:
+def _inspect(
+    loader: Any, accelerator: Accelerator, batches_per_step: int, stream: Any, group: dist.ProcessGroup | None
+) -> Source:
     # Ranks that hold parts of one model read the same batches.
     group_size = getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1)
     rank = accelerator.process_index // group_size
     num_ranks = accelerator.num_processes // group_size
     if issubclass(type(loader), DataLoaderShard | DataLoaderDispatcher):
-        is_dispatched = isinstance(loader, DataLoaderDispatcher) and accelerator.num_processes > 1
-        with _after_rank_zero(accelerator.process_index) if is_dispatched else contextlib.nullcontext():
-            source = _prepared_source(loader, batches_per_step, rank, num_ranks, stream)
+        describe = partial(_prepared_source, loader, batches_per_step, rank, num_ranks, stream)
+        if group is not None and (isinstance(loader, DataLoaderDispatcher) or _may_have_files(loader.dataset)):
+            source = _after_rank_zero(describe, group)
+        else:
+            source = describe(None)
         device = getattr(loader, "device", accelerator.device)
         return replace(source, device=device, non_blocking=accelerator.non_blocking)
     loader = without_position(loader)
@@ -86,27 +99,35 @@ def _inspect(loader: Any, accelerator: Accelerator, batches_per_step: int, strea
     return batch_stream_source(loader, batches_per_step)
 
 
-@contextlib.contextmanager
-def _after_rank_zero(process_index: int) -> Iterator[None]:
-    """Run the block on rank 0 first, and on the other ranks only if it succeeded there.
+def _may_have_files(dataset: Any) -> bool:
+    whole = dataset.dataset if isinstance(dataset, IterableDatasetShard) else dataset
+    return isinstance(whole, datasets.IterableDataset)
+
+
+def _after_rank_zero(describe: Callable[[FileSurvey | None], Source], group: dist.ProcessGroup) -> Source:
+    """Describe the data on rank 0 first. If that succeeds, the other ranks do so with what it has read from the files.
 
     Accelerate reads a dispatched loader only on rank 0. Reading it elsewhere could block, for example on a queue that
     only rank 0 fills. Such a stream is not repeatable, which rank 0 finds out first.
     """
-    if process_index:
-        if not broadcast_object_list([True])[0]:
-            raise NotDistributableError("rank 0 cannot distribute the batches that it dispatches")
-        yield
-        return
-    has_succeeded = False
+    outcome: list[Any] = [False, None]
+    if group.rank():
+        dist.broadcast_object_list(outcome, src=0, group=group)
+        has_succeeded, survey = outcome
+        if not has_succeeded:
+            raise NotDistributableError("rank 0 cannot distribute its batches")
+        return describe(survey)
     try:
-        yield
-        has_succeeded = True
+        source = describe(None)
+        outcome = [True, source.survey]
     finally:
-        broadcast_object_list([has_succeeded])
+        dist.broadcast_object_list(outcome, src=0, group=group)
+    return source
 
 
-def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: int, stream: Any) -> Source:
+def _prepared_source(
+    loader: Any, batches_per_step: int, rank: int, num_ranks: int, stream: Any, survey: FileSurvey | None
+) -> Source:
     if type(loader).__iter__ not in (DataLoaderShard.__iter__, DataLoaderDispatcher.__iter__):
         raise NotDistributableError(f"the dataloader is a {type(loader).__name__}")
     base, dataset = without_position(loader.base_dataloader), loader.dataset
@@ -145,7 +166,7 @@ def _prepared_source(loader: Any, batches_per_step: int, rank: int, num_ranks: i
         num_ranks=num_ranks,
         lengths=batches.sampler.lengths if spec.order == "by_length" else (),
     )
-    return described(source) if spec.order == "stream" else _described_table(source)
+    return described(source, survey) if spec.order == "stream" else _described_table(source)
 
 
 def _described_table(source: Source) -> Source:

@@ -8,18 +8,29 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torch.utils.data import DataLoader
 
+from hf_diloco.data.readers.files.names import FileName
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.sources.passes import Passes
+from hf_diloco.data.sources.probe import StreamProbe
 from hf_diloco.data.sources.sampler_order import SamplerOrder
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
 from hf_diloco.protocol.data_records import DataSpec
 
 _T = TypeVar("_T")
 _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
+
+
+class FileSurvey(NamedTuple):
+    """What one rank has read to describe a stream of files. Ranks that have the same files need not open any."""
+
+    listing: int  # a digest of the paths, sizes and modification times
+    digests: dict[FileName, str]
+    samples: tuple[tuple[str, str], ...]
+    probe: StreamProbe
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +48,7 @@ class Source:
     order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
     first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
     split: SplitStream | None = None  # of a stream whose files can be read separately
+    survey: FileSurvey | None = None  # likewise
     why_unsplit: str = ""  # for any other stream of examples
     set_epoch: Callable[[int], None] | None = None  # of a stream, if the dataset's own method is not enough
     passes: Passes | None = None  # of a stream whose order depends on its earlier passes
@@ -59,6 +71,12 @@ class Source:
         block_size = math.lcm(self.spec.step_size, num_repeats * self.batch_size)
         block_size = 0 if block_size == self.spec.step_size else block_size
         return replace(self, spec=self.spec._replace(num_copies=num_copies, block_size=block_size))
+
+    def spec_with_content_keys(self) -> DataSpec:
+        """Describe a stream of files for a run that release 0.5.0 started. This opens every local file."""
+        assert self.split is not None
+        assert self.spec.shards is not None
+        return self.spec._replace(shards=self.spec.shards._replace(content_keys=self.split.as_version(1).keys))
 
     def collate(self, examples: list[Any]) -> Any:
         """Make a batch in the training process."""

@@ -16,17 +16,21 @@ from hf_diloco.data.readers.files.parquet import with_reads_on_demand
 from hf_diloco.data.readers.files.split_stream import NotSplittableError, SplitStream
 from hf_diloco.data.readers.read_errors import is_environment_error, wait_to_retry
 from hf_diloco.data.sources.dataset_state import DatasetState
-from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, seeded
+from hf_diloco.data.sources.fingerprint import Fingerprints, content_of, digest_of, seeded
 from hf_diloco.data.sources.probe import StreamProbe, probe_stream
-from hf_diloco.data.sources.source import Source
+from hf_diloco.data.sources.source import FileSurvey, Source
 from hf_diloco.protocol.data_records import FileList
 
 _FAMILY = "shards"  # streams are told apart by their files, so that their preprocessing may change
 _MAX_REPEATS = 256
 
 
-def described(source: Source) -> Source:
+def described(source: Source, survey: FileSurvey | None = None) -> Source:
     """Complete the ``Source`` of a stream, whose ``spec`` so far gives only the batch sizes.
+
+    Args:
+        source: The incomplete description.
+        survey: What rank 0 has read from its files, if this is another rank.
 
     Raises:
         NotDistributableError: The stream does not yield the same examples each time it is read.
@@ -36,10 +40,10 @@ def described(source: Source) -> Source:
     size = len(dataset) if isinstance(dataset, Sized) else None
     source = replace(source, spec=source.spec._replace(epoch_size=size, seed=torch.initial_seed() % 2**48))
     try:
-        source = _with_files(source)
+        source = _with_files(source, survey)
     except NotSplittableError as error:
         source = replace(source, why_unsplit=str(error))
-    probe = _probe(source)
+    probe = source.survey.probe if source.survey else probe_stream(dataset, has_workers=source.loader.num_workers > 0)
     spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias)
     source = replace(source, spec=spec, passes=probe.passes, generators=probe.generators)
     return _with_repetition(source) if probe.starts_with_copies and _may_repeat(source) else source
@@ -64,14 +68,12 @@ def _counts_per_rank(stage: Any) -> bool:
     return not getattr(stage, "split_when_sharding", True) or any(map(_counts_per_rank, inputs))
 
 
-def _probe(source: Source) -> StreamProbe:
+def _probe_files(dataset: Any) -> StreamProbe:
     """Fingerprint the first examples of a stream, by which a run that reads it sequentially knows it."""
-    if source.split is None:
-        return probe_stream(source.dataset, has_workers=source.loader.num_workers > 0)
     num_retries = 0
     while True:
         try:
-            return probe_stream(with_reads_on_demand(source.dataset), is_reproducible=True)
+            return probe_stream(with_reads_on_demand(dataset), is_reproducible=True)
         except Exception as error:
             if not is_environment_error(error):
                 return StreamProbe(Fingerprints(_FAMILY, ""))  # a file is corrupt, which its reader reports
@@ -84,26 +86,29 @@ def _may_repeat(source: Source) -> bool:
     return source.split is None or source.split.has_batched_map
 
 
-def _with_files(source: Source) -> Source:
-    split = SplitStream(source.dataset)
+def _with_files(source: Source, survey: FileSurvey | None) -> Source:
+    split = SplitStream(source.dataset, survey.digests if survey else None)
     num_readers = source.num_ranks * max(source.loader.num_workers, 1)
     if sum(len(component.shards) for component in split.components) == 1:
         raise NotSplittableError("it has a single shard")
-    keys = tuple("".join(component.shards) for component in split.components)
-    former_keys = tuple("".join(one.former_key for one in part.shards.values()) for part in split.components)
+    listing = digest_of(sorted(split.names))
+    if survey is None or survey.listing != listing:
+        survey = FileSurvey(listing, split.digests, split.samples(), _probe_files(source.dataset))
+    keys, former_keys = split.keys, split.as_version(0).keys
     num_batches = 2 + (source.loader.prefetch_factor or 0)  # one is trained on, and one is read ahead
     shards = FileList(
         f"{_FAMILY}-{len(keys)}",
         keys,
-        split.samples(),
+        survey.samples,
         num_readers,
         version=KEY_VERSION,
         former_keys=() if former_keys == keys else former_keys,
         names=tuple(source_name([one.label for one in part.shards.values()]) for part in split.components),
         weights=tuple(part.weight for part in split.components),
         num_prefetched=num_batches * source.batch_size // source.num_ranks,
+        content_keys=None if any(name.local_path for name in split.names) else (),
     )
-    return replace(source, split=split, spec=source.spec._replace(shards=shards))
+    return replace(source, split=split, survey=survey, spec=source.spec._replace(shards=shards))
 
 
 def _with_repetition(source: Source) -> Source:

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 import torch
 from accelerate.utils import extract_model_from_parallel
 from torch import nn
+from torch.distributed import ProcessGroup
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import data_seed
@@ -167,9 +168,11 @@ class LoopSession:
         self._stop_counting()
         self.member.end()
 
-    def _source(self) -> Source:
+    def _source(self, group: ProcessGroup | None) -> Source:
         setup = self.setup
-        source = source_of(setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps)
+        source = source_of(
+            setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps, group=group
+        )
         saved = self._resumed if self._resumed.get("global_step") else {}
         return resumed(source, saved, setup.length.num_epochs, setup.phases)
 

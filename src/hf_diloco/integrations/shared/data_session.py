@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers.batch import Batch
-from hf_diloco.data.sources.source import Source
-from hf_diloco.integrations.shared.distribution import TrainingData, agree_on_source
+from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
+from hf_diloco.integrations.shared.distribution import DescribeSource, TrainingData, agree_on_source
 from hf_diloco.integrations.shared.progress import RunProgress
 from hf_diloco.learner.data.feed import DataFeed, SpanFeed
 from hf_diloco.learner.data.file_feed import FileFeed
@@ -36,7 +37,7 @@ class DataSession:
         num_ranks: The number of processes of this learner.
     """
 
-    def __init__(self, describe: Callable[[], Source] | None, plugin: DiLoCoPlugin, num_ranks: int) -> None:
+    def __init__(self, describe: DescribeSource | None, plugin: DiLoCoPlugin, num_ranks: int) -> None:
         # Use a separate group, so that data positions never queue behind a fragment.
         self._group = new_gloo_group() if num_ranks > 1 else None
         self.source, self._generators = agree_on_source(describe, plugin, self._group) if describe else TrainingData()
@@ -84,6 +85,13 @@ class DataSession:
         else:
             self.overlap.leased_epoch = batch.epoch
         return batch
+
+    def on_all_ranks(self, batches: list[Any]) -> list[Any]:
+        """Cut the batches of a step to the number that every rank has, if the data is not distributed."""
+        count = minimum_over_ranks(len(batches), self._group)
+        if count < len(batches):
+            warn_of_unequal_ranks()
+        return batches[:count]
 
     def commit(self, *, was_skipped: bool) -> None:
         """Record the batches of an optimizer step as read."""

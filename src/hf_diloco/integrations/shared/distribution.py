@@ -22,6 +22,8 @@ logger = logging.getLogger(__name__)
 
 _VARIABLE = "HF_DILOCO_DISTRIBUTE_DATA"
 
+DescribeSource = Callable[[dist.ProcessGroup | None], Source]  # takes a gloo group of the ranks, if there are several
+
 
 def wants_distribution(distribute_data: bool | None) -> bool:
     """Return ``distribute_data`` if it is set, otherwise ``HF_DILOCO_DISTRIBUTE_DATA``, which defaults to True.
@@ -47,14 +49,12 @@ class TrainingData(NamedTuple):
     generators: tuple[Any, ...] = ()  # of the dataset's own, which need a different seed on each learner
 
 
-def agree_on_source(
-    describe: Callable[[], Source], plugin: DiLoCoPlugin, group: dist.ProcessGroup | None
-) -> TrainingData:
+def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.ProcessGroup | None) -> TrainingData:
     """Inspect the training data on all ranks. If it differs between them or cannot be distributed, log why."""
     own = None
     reason = "the ranks of this learner have different datasets"
     try:
-        own = describe()
+        own = describe(group)
     except NotDistributableError as error:
         reason = str(error)
     source = _agree(own, group)

@@ -20,11 +20,11 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.readers.batch import Batch
-from hf_diloco.data.sources.source import Source
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
 from hf_diloco.integrations.shared.data_session import DataSession
+from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.results import Result
@@ -99,7 +99,7 @@ class Membership:
         scheduler: Any = None,
         link: LearnerLink | None = None,
         is_training: Callable[[FrameType | None], bool],
-        source: Callable[[], Source] | None = None,
+        source: DescribeSource | None = None,
         own_epoch: Callable[[], int] = lambda: 0,
     ) -> None:
         _check_alone(plugin)
@@ -142,6 +142,7 @@ class Membership:
                 ranks=self._ranks,
                 data=self.data.source.spec if self.data.source else None,
                 bookmark=self.data.source.bookmark if self.data.source else "",
+                with_content_keys=self.data.source.spec_with_content_keys if self.data.source else None,
             )
         else:
             self.learner = Follower(parameters, plugin, ranks=self._ranks, optimizer=self._optimizer)

@@ -30,7 +30,7 @@ from hf_diloco.integrations.trainer.checkpoints import (
     protect_checkpoints,
     saved_position,
 )
-from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, trainer_source
+from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, end_epochs_together, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
@@ -142,6 +142,8 @@ class TrainerAdapter:
             self._epochs = RunEpochs(trainer, member, self._hooks)
             self._unused_pass = UnusedPass(trainer, dataloader, member.feed, self._hooks)
             self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
+        else:
+            end_epochs_together(trainer, dataloader, member, self._hooks)
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key)

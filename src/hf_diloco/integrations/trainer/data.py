@@ -6,11 +6,15 @@ import math
 import sys
 import weakref
 from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from accelerate.data_loader import DataLoaderDispatcher
 from transformers import Trainer, TrainerControl, TrainerState
 
+from hf_diloco.data.partition.iterables import selects_by_content
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import UnsupportedError
@@ -22,7 +26,7 @@ from hf_diloco.integrations.trainer.checkpoints import saved_position
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
 
 
-def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
+def trainer_source(trainer: Trainer, dataloader: Any, group: dist.ProcessGroup | None = None) -> Source:
     """Wrap a Trainer's training data in a ``Source`` at the start of ``train()``, so that it can be distributed.
 
     Raises:
@@ -34,11 +38,23 @@ def trainer_source(trainer: Trainer, dataloader: Any) -> Source:
     is_default = getattr(trainer.get_train_dataloader, "__func__", None) is Trainer.get_train_dataloader
     stream = trainer.train_dataset if is_default else None
     dataloader = whole_batches(trainer, dataloader)
-    source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream)
+    source = source_of(dataloader, trainer.accelerator, args.gradient_accumulation_steps, stream, group=group)
     num_epochs = float(args.num_train_epochs) if args.max_steps <= 0 else None
     starts_over = args.ignore_data_skip and num_epochs is None
     saved = {} if starts_over else {"epochs_done": state.epoch, **saved_position(state)}
     return resumed(source, saved, num_epochs, (int(args.warmup_steps), final_decay_steps(trainer.lr_scheduler)))
+
+
+def end_epochs_together(trainer: Trainer, dataloader: Any, member: Membership, hooks: Hooks) -> None:
+    """Stop all ranks when the first runs out, if they read a partition by content without leases."""
+
+    def get_batch_samples(original: Callable[..., Any], iterator: Any, count: int, *args: Any, **kwargs: Any) -> Any:
+        batches = member.data.on_all_ranks(list(islice(iterator, count)))
+        return original(iter(batches), count, *args, **kwargs)
+
+    is_read_by_each = trainer.args.world_size > 1 and not isinstance(dataloader, DataLoaderDispatcher)
+    if is_read_by_each and selects_by_content(getattr(dataloader, "dataset", dataloader)):
+        hooks.override(trainer, "get_batch_samples", get_batch_samples)
 
 
 class UnboundedEpochs(int):

@@ -214,7 +214,8 @@ class SpanFeed(DataFeed):
         self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None, parameters: Iterable[Tensor]
     ) -> None:
         super().__init__(source, learner, group, parameters)
-        self._reader = (StreamReader if self.spec.order == "stream" else TableReader)(source, self._plan)
+        is_stream = self.spec.order == "stream"
+        self._reader = StreamReader(source, self._plan, group) if is_stream else TableReader(source, self._plan)
         self._batches: Generator[Batch, None, None] | None = None
         self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions needed for prefetching
         self._unloaded = SpanQueue()  # allotted positions that the reader has not returned

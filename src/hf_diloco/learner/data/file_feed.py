@@ -41,6 +41,11 @@ class FileFeed(DataFeed):
         self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None, parameters: Iterable[Tensor]
     ) -> None:
         super().__init__(source, learner, group, parameters)
+        assert source.split is not None
+        if group is not None:  # rank 0 may have hashed more files while it joined
+            shared = [source.split.digests]
+            dist.broadcast_object_list(shared, src=0, group=group)
+            source.split.digests.update(shared[0])
         self._reader = FileReader(source, self._plan)
         self._is_due = False  # a step has ended since the readers were last given their new windows
         self._epoch = 0  # of the last batch that the loop received

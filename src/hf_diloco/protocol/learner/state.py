@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Any
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
 from hf_diloco.protocol.pace import Clock
@@ -246,6 +247,11 @@ class LearnerState:
         if self.welcome and self._holds_global_parameters:
             hello = replace(hello, run_key=self.welcome.run_key)
         return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at, kept=kept)
+
+    def hello_with(self, data: DataSpec) -> ms.Hello:
+        """Replace the description of the training data, and return the ``Hello`` that starts this connection again."""
+        self._hello = replace(self._hello, data=data)
+        return self.link_up()
 
     def link_down(self, now: float, *, is_starting: bool = False) -> None:
         """Record a lost connection. Unmerged steps and received global updates are kept."""

@@ -60,6 +60,13 @@ class Distribution:
         """Build the data assignments again from the whole tape, skipping merges that were lost."""
         self.restore(DataState(), _since_last_beginning(tape), merges)
 
+    def needs_content_keys(self, hello: ms.Hello) -> bool:
+        """Return whether the run, or the checkpoint that it starts from, knows files by keys that ``hello`` lacks."""
+        if hello.data is None or not hello.data.lacks_content_keys:
+            return False
+        datasets = [*self._ledger.state.datasets.values(), read_bookmark(hello.bookmark, hello.data)]
+        return any(data and data.catalog and data.catalog.version == 1 for data in datasets)
+
     def rejection_reason(self, learner_id: int, hello: ms.Hello) -> str | None:
         """Return an error message if a learner's data does not match the run, otherwise ``None``."""
         spec = hello.data
@@ -276,7 +283,10 @@ class Distribution:
     def _with_file_changes(self, learner_id: int, spec: DataSpec, *, keeps_keys: bool) -> DataSpec:
         """Complete a learner's list of files for the ledger and the tape, and say how it changes the stream."""
         assert spec.shards is not None
-        files, data = spec.shards._replace(former_keys=()), self._ledger.state.datasets.get(spec.dataset)
+        files, data = (
+            spec.shards._replace(former_keys=(), content_keys=()),
+            self._ledger.state.datasets.get(spec.dataset),
+        )
         if data is None or data.catalog is None:
             return spec._replace(shards=files._replace(epochs=(0,) * len(files.keys)))
         if data.catalog.knows(files.digest):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -17,10 +17,16 @@ from hf_diloco.data.readers.read_errors import wait_to_retry
 from hf_diloco.data.sources.fingerprint import content_of
 from hf_diloco.protocol.data_records import file_key
 
-KEY_VERSION = 1  # see FileList.version
+KEY_VERSION = 2  # see FileList.version
 
 _COMMIT = re.compile(r"@[0-9a-f]{40}(?=/)")  # of a Hub repository
 _CREDENTIAL = re.compile(r"sig|token|expir|credential|auth|secret|api_?key|hmac|jwt", re.IGNORECASE)
+# In these formats, the size depends on the content. Arrays of tokens often have the same name and size in every folder.
+_VARIABLE_SIZE_SUFFIXES = (
+    *(".parquet", ".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".txt", ".xml"),
+    *(".tar", ".zip", ".gz", ".zst", ".zstd", ".xz", ".bz2", ".lz4"),
+    *(".jpg", ".jpeg", ".png", ".webp", ".flac", ".mp3", ".ogg", ".mp4", ".pdf"),
+)
 _NUM_HASHED_BYTES = 4096  # at each end of a local file
 _NUM_THREADS = 16  # a network file system takes milliseconds to open a file
 
@@ -32,6 +38,7 @@ class FileName(NamedTuple):
     identity: str
     former_identity: str  # in runs of release 0.4.0
     local_path: str = ""
+    modified_at: float = 0.0  # of a local file; tells whether two ranks see the same one
 
 
 def name_of(arguments: Sequence[Any]) -> FileName:
@@ -48,8 +55,9 @@ def name_of(arguments: Sequence[Any]) -> FileName:
     member, _, path = paths[0].rpartition("::")  # as in zip://member::archive
     member = member.partition("?")[0]
     if os.path.isfile(path):
-        identity = f"{os.path.basename(path)} {os.path.getsize(path)} {digest}"
-        return FileName(path, identity + member, identity, path)
+        status = os.stat(path)
+        identity = f"{os.path.basename(path)} {status.st_size} {digest}"
+        return FileName(path, identity + member, identity, path, status.st_mtime)
     path, _, query = _COMMIT.sub("", path).partition("?") if "://" in path else (path, "", "")
     # The query of a signed URL changes with every signature, while any other query may select the file.
     is_signed = any(_CREDENTIAL.search(parameter.partition("=")[0]) for parameter in query.split("&"))
@@ -57,17 +65,26 @@ def name_of(arguments: Sequence[Any]) -> FileName:
     return FileName(path[:300], identity + member + ("" if is_signed else query), identity)
 
 
-def keys_of(names: Sequence[FileName]) -> list[str]:
-    """Return a distinct key for each file. Local files of equal name and size are told apart by their content."""
-    paths = list({name.local_path for name in names if name.local_path})
-    with ThreadPoolExecutor(_NUM_THREADS) as pool:
-        contents = dict(zip(paths, pool.map(_content_digest, paths), strict=True))
-    return _numbered([(name.label, name.identity + contents.get(name.local_path, "")) for name in names])
+def keys_of(
+    names: Sequence[FileName], version: int = KEY_VERSION, digests: dict[FileName, str] | None = None
+) -> list[str]:
+    """Return a distinct key for each file.
 
+    A local file is opened only if its name and size may not identify it, because a file system that is linked to a
+    bucket fetches the whole file at its first access. Version 1 opened every local file, and version 0 none.
 
-def former_keys_of(names: Sequence[FileName]) -> list[str]:
-    """Return the keys that release 0.4.0 gave the files."""
-    return _numbered([(name.label, name.former_identity) for name in names])
+    Args:
+        names: The files of one source.
+        version: The version of the keys.
+        digests: The known digests of the content of files. Those that are computed are added to it.
+    """
+    if version == 0:
+        return _numbered([(name.label, name.former_identity) for name in names])
+    counts = Counter(name.identity for name in names)
+    hashed = {name for name in names if name.local_path and (version == 1 or _is_ambiguous(name, counts))}
+    digests = {} if digests is None else digests
+    digests.update(_content_digests(hashed - digests.keys()))
+    return _numbered([(name.label, name.identity + (digests[name] if name in hashed else "")) for name in names])
 
 
 def source_name(labels: Sequence[str]) -> str:
@@ -89,6 +106,17 @@ def _numbered(names: Sequence[tuple[str, str]]) -> list[str]:
         keys[index] = key
         used.add(key)
     return keys
+
+
+def _is_ambiguous(name: FileName, counts: Mapping[str, int]) -> bool:
+    return counts[name.identity] > 1 or not name.local_path.lower().endswith(_VARIABLE_SIZE_SUFFIXES)
+
+
+def _content_digests(names: Collection[FileName]) -> dict[FileName, str]:
+    paths = list({name.local_path for name in names})
+    with ThreadPoolExecutor(_NUM_THREADS) as pool:
+        by_path = dict(zip(paths, pool.map(_content_digest, paths), strict=True))
+    return {name: by_path[name.local_path] for name in names}
 
 
 def _content_digest(path: str) -> str:

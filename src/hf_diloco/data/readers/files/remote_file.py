@@ -53,6 +53,10 @@ class RemoteFile(io.RawIOBase):
         """Move to a position, without a request."""
         return int(self._file.seek(offset, whence))
 
+    def readable(self) -> bool:
+        """Return True, which Arrow requires."""
+        return True
+
     def _fetch(self, size: int) -> bytes:
         for seconds in RETRY_SECONDS[:_NUM_RETRIES]:
             try:

@@ -9,7 +9,7 @@ that it does not know.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from itertools import islice
 from typing import Any, NamedTuple
@@ -19,7 +19,7 @@ import numpy as np
 import xxhash
 from datasets.features.features import require_decoding
 
-from hf_diloco.data.readers.files.names import KEY_VERSION, former_keys_of, keys_of, name_of
+from hf_diloco.data.readers.files.names import KEY_VERSION, FileName, keys_of, name_of
 from hf_diloco.data.readers.files.parquet import read_on_demand
 from hf_diloco.data.readers.files.storage import is_reachable
 from hf_diloco.data.readers.files.stream_stages import (
@@ -57,9 +57,13 @@ class StreamFile(NamedTuple):
     reader: Any  # the first stage, which holds the list of all files
     number: int  # in that list
     stages: tuple[Any, ...] = ()
-    label: str = ""
-    former_key: str = ""  # in runs of version 0
+    name: FileName = FileName("", "", "")
     version: int = KEY_VERSION  # see FileList.version
+
+    @property
+    def label(self) -> str:
+        """The name that is shown to the user."""
+        return self.name.label
 
     def is_reachable(self) -> bool:
         """Return False if the store refuses this file, in which case an error says nothing about its content."""
@@ -76,7 +80,12 @@ class WeightedFiles(NamedTuple):
 class SplitStream:
     """A streaming dataset, divided into its sources and their files so that each file can be read separately.
 
+    Args:
+        dataset: The stream.
+        digests: The digests of local files that another rank has computed.
+
     Attributes:
+        digests: The digests of all files that have been hashed for their keys.
         components: The sources of a mixture, in the order of the script.
         ends_with_first: Whether an epoch of a mixture ends when its first component does, rather than its last.
         is_legacy: Set this to replay a tape of release 0.4.0. There, a row that could not be decoded ended its file,
@@ -86,14 +95,16 @@ class SplitStream:
         NotSplittableError: Reading the files separately would change which examples the stream yields.
     """
 
-    def __init__(self, dataset: Any) -> None:
+    def __init__(self, dataset: Any, digests: Mapping[FileName, str] | None = None) -> None:
         if type(dataset) is not datasets.IterableDataset:
             raise NotSplittableError(f"it is a {type(dataset).__name__} and not a datasets.IterableDataset")
         if dataset._distributed or dataset._starting_state_dict:
             raise NotSplittableError("it uses split_dataset_by_node or load_state_dict")
         self.ends_with_first = True
         self.is_legacy = False
-        self.components = [_component(weight, shards) for weight, shards in self._split(dataset._ex_iterable)]
+        self.digests = dict(digests or {})
+        self._sources = [(weight, _named(shards)) for weight, shards in self._split(dataset._ex_iterable)]
+        self.components = self._components(KEY_VERSION)
         if len(self.components) > MAX_COMPONENTS:
             raise NotSplittableError(f"it mixes more than {MAX_COMPONENTS} datasets")
         self._template = dataset.skip(0)  # a copy with the same features, format and credentials
@@ -104,11 +115,18 @@ class SplitStream:
         if version == KEY_VERSION:
             return self
         stream = copy(self)
-        stream.components = [
-            WeightedFiles(weight, {shard.former_key: shard._replace(version=version) for shard in shards.values()})
-            for weight, shards in self.components
-        ]
+        stream.components = self._components(version)
         return stream
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The concatenated keys of the files of each source."""
+        return tuple("".join(component.shards) for component in self.components)
+
+    @property
+    def names(self) -> list[FileName]:
+        """The names of the files of all sources."""
+        return [shard.name for _, shards in self._sources for shard in shards]
 
     @property
     def has_batched_map(self) -> bool:
@@ -149,6 +167,17 @@ class SplitStream:
         if not has_long_shard:
             raise NotSplittableError(f"its shards hold fewer than {count} rows each")
         return tuple(samples)
+
+    def _components(self, version: int) -> list[WeightedFiles]:
+        """Return the files of each source by their keys, in an order that is the same for all versions."""
+        components = []
+        for weight, shards in self._sources:
+            names = [shard.name for shard in shards]
+            keys, oldest_keys = keys_of(names, version, self.digests), keys_of(names, 0)
+            places = sorted((name.label, oldest_keys[index], index) for index, name in enumerate(names))
+            by_key = {keys[index]: shards[index]._replace(version=version) for *_, index in places}
+            components.append(WeightedFiles(weight, by_key))
+        return components
 
     def _any_file(self) -> StreamFile:
         return next(iter(self.components[0].shards.values()))
@@ -217,12 +246,12 @@ def _after_skip(shards: list[StreamFile], skip: Any) -> list[StreamFile]:
     raise NotSplittableError("it skips all of its rows")
 
 
-def _component(weight: float, shards: Sequence[StreamFile]) -> WeightedFiles:
-    names = [name_of([values[0] for values in _own_lists(shard).values() if values]) for shard in shards]
-    named = zip(shards, names, former_keys_of(names), strict=True)
-    labeled = (shard._replace(label=name.label, former_key=key) for shard, name, key in named)
-    by_path = sorted(zip(keys_of(names), labeled, strict=True), key=lambda item: (item[1].label, item[1].former_key))
-    return WeightedFiles(weight, dict(by_path))
+def _named(shards: Sequence[StreamFile]) -> list[StreamFile]:
+    named = []
+    for shard in shards:
+        arguments = [values[0] for values in _own_lists(shard).values() if values]
+        named.append(shard._replace(name=name_of(arguments)))
+    return named
 
 
 def _own_lists(shard: StreamFile) -> dict[str, list[Any]]:
