@@ -50,6 +50,17 @@ def test_parquet_memory_benchmark_runs(tmp_path):
     assert peak > before > 0
 
 
+def test_parquet_traffic_benchmark_meets_its_target(tmp_path):
+    output = run_benchmark("parquet_traffic.py --num-rows 25000", tmp_path)
+    ratio, num_requests = figures(output, "1,000 rows, columns=None: fetched # times in # requests")
+    assert ratio <= 1.2
+    assert num_requests < 25
+
+
+def test_shared_files_benchmark_meets_its_target(tmp_path):
+    assert figures(run_benchmark("shared_files.py", tmp_path), "waits have added #%")[0] <= 2
+
+
 def test_sorted_files_benchmark_runs(tmp_path):
     output = run_benchmark("sorted_files.py --seeds 1 --steps 50", tmp_path, may_miss_target=True)
     for name in ("sorted", "shuffled"):

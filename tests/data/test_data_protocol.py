@@ -180,11 +180,12 @@ def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
     first, other = world.data.coverage()
     assert (first.num_trained, other.learner_ids) == (100, (1,))
     if returns:
-        assert (other.num_trained, world.warnings) == (100, [])
+        assert (other.num_trained, world.warnings[1:]) == (100, [])
         assert other.num_repeated <= SYNC_EVERY * BATCH
     else:
         assert 0 < other.num_trained == 100 - other.num_unread < 50
-        assert f"{other.num_unread} examples of learners [1] were left unread" in world.warnings[0]
+        assert f"{other.num_unread} examples of learners [1] were left unread" in world.warnings[1]
+    assert "Learner 1 has a different training set than learner 0" in world.warnings[0]
 
 
 @pytest.mark.parametrize(

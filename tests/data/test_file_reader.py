@@ -10,6 +10,9 @@ from itertools import count, islice
 from types import SimpleNamespace
 
 import datasets
+import fsspec
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 from accelerate import PartialState
@@ -17,6 +20,7 @@ from accelerate.data_loader import DataLoaderDispatcher
 
 from hf_diloco import shard_dataset
 from hf_diloco.data.readers import read_errors
+from hf_diloco.data.readers.files import parquet
 from hf_diloco.data.readers.files.names import keys_of, name_of
 from hf_diloco.data.readers.files.reader import FileReader
 from hf_diloco.data.readers.sequential import StreamReader
@@ -400,3 +404,37 @@ def test_inspection_leaves_a_parquet_stream_unchanged(tmp_path):
     pipeline = stream._ex_iterable
     assert describe(stream).split is not None
     assert stream._ex_iterable is pipeline
+
+
+def test_long_skip_shows_its_progress(monkeypatch, caplog):
+    monkeypatch.setattr("hf_diloco.data.readers.sequential._REPORT_SKIPPING_SECONDS", 0)
+    source = describe(generated(files=[0]))
+    read_sequentially(source, DataPlan(source.spec), (30, 40))
+    assert "Skipping to the run's position: 12 of 30 examples" in caplog.text
+
+
+@pytest.mark.parametrize(("group_size", "filters"), [(10, None), (400, None), (10, [("id", ">=", 0)])])
+def test_remote_parquet_file_is_fetched_once(tmp_path, monkeypatch, group_size, filters):
+    path, sizes = tmp_path / "0.parquet", []
+
+    class Store(fsspec.AbstractFileSystem):
+        cachable = False
+
+        def info(self, name):
+            return {"size": path.stat().st_size}
+
+        def cat_file(self, name, start, end):
+            sizes.append(min(end, path.stat().st_size) - start)
+            return path.read_bytes()[start:end]
+
+    noise = {name: [random.Random(row).randbytes(2000) for row in range(400)] for name in "ab"}
+    table = pa.table({"id": range(400), **noise})
+    pq.write_table(table, path, group_size, use_dictionary=False, write_statistics=["id"])
+    options = {"split": "train", "streaming": True, "filters": filters, "cache_dir": tmp_path}
+    stream = datasets.load_dataset("parquet", data_files=str(path), **options)
+    monkeypatch.setattr(parquet, "open_binary", lambda builder, name: Store().open(name))
+    monkeypatch.setattr(parquet, "_BUFFER_BYTES", 200_000)
+    assert list(parquet.with_reads_on_demand(stream)) == table.to_pylist()
+    assert sum(sizes) < 1.2 * path.stat().st_size
+    assert max(sizes) < path.stat().st_size * 0.6
+    assert len(sizes) < 20

@@ -35,6 +35,7 @@ class ScriptedLearner:
         *,
         total_steps,
         steps_from_epochs,
+        with_content_keys,
         num_shards,
         resumed_at,
         resumed_from,

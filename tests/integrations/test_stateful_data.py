@@ -242,8 +242,7 @@ def test_undistributed_stream_is_reseeded_only_if_it_draws_each_example(monkeypa
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2])
-def test_split_among_the_ranks_is_replaced_by_leases(monkeypatch, num_ranks):
-    monkeypatch.setattr("hf_diloco.data.sources.inspection.broadcast_object_list", lambda own: own)
+def test_split_among_the_ranks_is_replaced_by_leases(num_ranks):
     whole = stream(96, 8)
     expected = describe(prepared(whole), num_ranks=num_ranks).spec
     assert expected.shards is not None

@@ -201,6 +201,26 @@ class RowCount(NamedTuple):
     error: str = ""  # of the first bad row
 
 
+class ColumnSample(NamedTuple):
+    """A summary of one column of a dataset's sampled examples. See :mod:`hf_diloco.data.sources.sample`."""
+
+    name: str
+    digest: str  # of everything but its floats
+    projections: tuple[float, ...] = ()  # of its floats
+    norm: float = 0.0  # of its floats
+    spread: float = 0.0  # their norm after subtracting the mean example
+
+
+class DataSample(NamedTuple):
+    """Identifies a dataset by a few of its examples."""
+
+    size: int  # the number of examples, or of the files of a stream
+    columns: tuple[ColumnSample, ...]  # sorted by name
+    rows: tuple[tuple[int, str], ...]  # the index and a short digest of each example, to name one that differs
+    order: str = ""  # a digest of the order of a custom sampler, without the copies that it makes
+    partition: int | None = None  # from shard_dataset
+
+
 class DataSpec(NamedTuple):
     """Describes a learner's training data. If learners share a dataset, the first to join sets the sampling order."""
 
@@ -217,6 +237,26 @@ class DataSpec(NamedTuple):
     shards: FileList | None = None  # of a stream; in a plan, set only if the run leases it by file
     num_copies: int = 1  # positions per example, for a sampler that repeats each example
     block_size: int = 0  # if set, leases are multiples of it instead of step_size
+    sample: DataSample | None = None  # None for a stream of batches, in a plan, and in a run of an earlier release
+    generation_size: int = 0  # positions of the batches that repeat the same prompts; see data/sources/generations.py
+    can_regroup: bool = False  # the learner can make its generations from any prompts; in a plan, that it must
+
+    def in_units_of(self, run: DataSpec) -> DataSpec:
+        """Count a learner's prompts with as many positions each as the run does."""
+        if not self.can_regroup or self.num_copies == run.num_copies:
+            return self
+
+        def scaled(count: int) -> int:
+            return math.ceil(count * run.num_copies / self.num_copies)
+
+        return self._replace(
+            epoch_size=self.epoch_size and scaled(self.epoch_size),
+            step_size=scaled(self.step_size),
+            start=scaled(self.start),
+            num_copies=run.num_copies,
+            block_size=scaled(self.block_size),
+            generation_size=scaled(self.generation_size),
+        )
 
     @property
     def lacks_content_keys(self) -> bool:
@@ -286,3 +326,7 @@ class DataPlan(NamedTuple):
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process
     num_open_shards: int = 0  # the most files that one reader may mix, so that enough are left for the others
     has_windows: bool = False  # False on a tape of release 0.4.0, which leased whole files
+
+    def for_learner(self, own: DataSpec) -> DataSpec:
+        """Return a learner's description of the data in the positions of the run."""
+        return own.in_units_of(self.spec) if self.spec.can_regroup else own._replace(can_regroup=False)

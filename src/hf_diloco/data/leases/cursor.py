@@ -56,7 +56,7 @@ class DataCursor:
         self.lease: DataLease | None = None  # the most recent lease
         self.num_steps = 0
         self.learner_id = learner_id
-        self.spec = spec
+        self.spec = spec = plan.for_learner(spec)
         self._script = None if plan.script is None else deque(plan.script)
         self._allotted = SpanSet()  # in the dataloader and not yet read
         self._allotments: list[Allotment] = []  # since the last step

@@ -80,6 +80,7 @@ class IndexedPositions(PositionMap):
     """The positions of a map-style dataset, which can be read in any order."""
 
     def join(self, learner_id: int, spec: DataSpec, readers: Mapping[int, Reader], num_learners: int) -> DataPlan:
+        readers[learner_id].block_size = spec.block_size
         return DataPlan(self.data.spec, self.data.epoch_ends)
 
     def offer(self, demand: Demand) -> Offer:
@@ -90,7 +91,7 @@ class IndexedPositions(PositionMap):
             share = max(size_of(free) // (2 * len(demand.readers)), 2 * reader.step_size)
             count = min(count, share - size_of(reader.held))
         trial = () if free and self._out_of_reach(reader).common(trial) else trial
-        spans = trial + self._first(count - size_of(trial), free, self.data.spec.block_size or reader.step_size)
+        spans = trial + self._first(count - size_of(trial), free, reader.block_size or reader.step_size)
         spare = self._spare(SpanSet.of([*demand.taken, *spans, *self.data.quarantine.withheld]))
         turn = sorted(demand.readers).index(demand.learner_id)
         return Offer(

@@ -35,6 +35,7 @@ class Reader:
     fault_step: int = 0  # the step of its latest fault
     components: tuple[int, ...] = ()  # of each of its sources
     has_retried: bool = False  # it was given `failed_twice` once more, and none of its steps has been merged since
+    block_size: int = 0  # see DataSpec.block_size
 
     @property
     def is_healthy(self) -> bool:

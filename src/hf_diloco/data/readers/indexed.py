@@ -6,15 +6,15 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import cycle
-from typing import Any
+from itertools import cycle, islice
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
 from hf_diloco.core.spans import SpanQueue, Spans
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.orders import epoch_order
-from hf_diloco.data.sources.fingerprint import digest_of, seeded, table_fingerprint
+from hf_diloco.data.sources.fingerprint import digest_of, probe_table, seeded
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED
 from hf_diloco.data.sources.source import Source, with_batches
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
@@ -33,7 +33,8 @@ class TableReader:
         self._source = source
         self._seed = plan.spec.seed
         self._checked_epoch = 0  # learners compare the first epoch when they join
-        self._sampler = _QueueSampler(source, plan.spec, self.queue)
+        kind = _GenerationSampler if source.spec.can_regroup else _QueueSampler
+        self._sampler = kind(source, plan.spec, self.queue)
         self._loader: Iterable[Any]
         if source.order is not None:
             self._loader = with_batches(source.loader, self._sampler)
@@ -51,7 +52,7 @@ class TableReader:
     @property
     def loading(self) -> Spans:
         """The positions of the batch that is being loaded."""
-        return self._sampler.in_flight[0][0] if self._sampler.in_flight else ()
+        return self._sampler.in_flight[0].blamed if self._sampler.in_flight else ()
 
     def batches(self) -> Generator[Batch, None, None]:
         """Yield batches until the queue is empty or the next position belongs to another epoch."""
@@ -62,7 +63,8 @@ class TableReader:
         if epoch > self._checked_epoch:
             self._check(epoch)
         for inputs in self._loader:
-            yield Batch(inputs, epoch, *self._sampler.in_flight.popleft())
+            sampled = self._sampler.in_flight.popleft()
+            yield Batch(inputs, epoch, sampled.spans, sampled.num_padded)
 
     def close(self) -> None:
         """Stop persistent workers."""
@@ -73,17 +75,28 @@ class TableReader:
         self._checked_epoch, source = epoch, self._source
         # A bad example is blamed on the batch that contains it.
         with contextlib.suppress(Exception), without_tokenizer_threads():
-            self.checks.append((digest_of("content", epoch), digest_of(table_fingerprint(source.dataset))))
+            probe = probe_table(source.dataset)
+            self.checks.append((digest_of("rows", epoch), digest_of(probe.sample.size, probe.sample.rows)))
+            # Floats are compared only among the learners that rounded them alike at the start.
+            self.checks.append((digest_of(source.spec.dataset, epoch), digest_of(probe.fingerprints.current)))
         if source.order is not None:
-            key = digest_of("order", epoch, source.batch_size, source.rank, source.num_ranks)
+            key = digest_of("order", epoch, source.spec.can_regroup, source.batch_size, source.rank, source.num_ranks)
             self.checks.append((key, digest_of(self._sampler.first_indices())))
+
+
+class _Sampled(NamedTuple):
+    """The positions of a batch that is being loaded."""
+
+    spans: Spans
+    num_padded: int
+    blamed: Spans  # if loading fails
 
 
 class _QueueSampler:
     """A batch sampler that reads dataset positions from a queue. It runs in the main process, not in the workers."""
 
     def __init__(self, source: Source, spec: DataSpec, queue: SpanQueue) -> None:
-        self.in_flight: deque[tuple[Spans, int]] = deque()
+        self.in_flight: deque[_Sampled] = deque()
         self._source = source
         self._spec = spec
         self._queue = queue
@@ -108,12 +121,49 @@ class _QueueSampler:
                 num_padded = max(source.num_ranks - len(offsets), 0)
             else:
                 own, num_padded = source.own_part(offsets, cycle(range(last - first)))
-            self.in_flight.append((spans, num_padded))
+            self.in_flight.append(_Sampled(spans, num_padded, blamed=spans))
             yield lookup(own)
 
 
+class _GenerationSampler(_QueueSampler):
+    """Makes this learner's own generations from the queued prompts. See :mod:`hf_diloco.data.sources.generations`."""
+
+    def __iter__(self) -> Iterator[Any]:
+        source, shape = self._source, self._source.generations
+        assert shape is not None
+        while True:
+            offsets, positions = self._take_prompts(shape.num_prompts)
+            if not offsets:
+                return
+            padded = islice(cycle(offsets), shape.num_prompts)
+            batch = [offset for offset in padded for _ in range(shape.group_size)]
+            size = len(batch) // source.num_ranks
+            own = batch[source.rank * size : (source.rank + 1) * size]
+            num_padded = source.spec.generation_size - len(positions)
+            for num_left in range(shape.num_repeats, 0, -1):  # each repeat accounts for a part of the positions
+                blamed = tuple(positions)
+                spans = positions.take(len(positions) // num_left)
+                self.in_flight.append(_Sampled(spans, num_padded if num_left == 1 else 0, blamed))
+                yield self._lookup(self._epoch)(own)
+
+    def _take_prompts(self, count: int) -> tuple[list[int], SpanQueue]:
+        """Remove up to ``count`` prompts of this epoch from the queue. Return their numbers and their positions."""
+        first, last = self._span
+        num_copies = self._spec.num_copies
+        offsets: list[int] = []
+        positions = SpanQueue()
+        while len(offsets) < count and self._queue and first <= self._queue.head < last:
+            offsets.append((self._queue.head - first) // num_copies)
+            start = first + offsets[-1] * num_copies
+            positions.extend(self._queue.take(num_copies, (start, start + num_copies)))
+        return offsets, positions
+
+
 def _lookup(source: Source, spec: DataSpec, epoch: int) -> Callable[[Sequence[int]], Any]:
-    """Return a function that maps positions in an epoch to a batch of dataset indices."""
+    """Return a function that maps positions or prompts in an epoch to a batch of dataset indices."""
+    if source.generations is not None and source.spec.can_regroup:
+        prompts = source.generations.prompts(spec.seed, epoch)
+        return lambda offsets: [prompts[offset % len(prompts)] for offset in offsets]
     if source.order is not None:
         return source.order.lookup(spec.seed, epoch)
     order = epoch_order(spec, epoch, len(source.dataset), source.lengths)

@@ -16,7 +16,7 @@ from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
 from hf_diloco.data.sources.batch_stream import BatchStream
-from hf_diloco.data.sources.fingerprint import PrivateRandomness, content_of, digest_of
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, digest_of, example_digest
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
@@ -145,7 +145,7 @@ class StreamReader:
                 self._position += 1
                 count = self._position - span[0]
                 if count.bit_count() == 1 or count % _CHECK_EVERY == 0:
-                    self.checks.append((digest_of(epoch, count), digest_of(content_of(example))))
+                    self.checks.append((digest_of("example", epoch, count), example_digest(example)))
                 if self._position > position:
                     return [example]
                 if time.monotonic() >= report_at:

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from hf_diloco.data.sources.batch_stream import as_stream
 from hf_diloco.data.sources.dataset_state import DatasetState
 from hf_diloco.data.sources.fingerprint import probe_table, seeded
+from hf_diloco.data.sources.generations import Generations
 from hf_diloco.data.sources.probe import holds_consumable, probe_stream
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED, SamplerOrder, first_items, read_batches, uniform_size
 from hf_diloco.data.sources.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
@@ -71,10 +72,11 @@ def sampler_source(
     if getattr(sampler, "drop_last", False) and size and epoch_size > batch_size:
         epoch_size -= epoch_size % batch_size
     probe = probe_table(loader.dataset)
+    spec = DataSpec(probe.fingerprints.current, "sampler", epoch_size, batch_size * batches_per_step, seed)
     source = Source(
         dataset=loader.dataset,
         loader=loader,
-        spec=DataSpec(probe.fingerprints.current, "sampler", epoch_size, batch_size * batches_per_step, seed),
+        spec=spec._replace(sample=probe.sample),
         batch_size=batch_size,
         rank=rank,
         num_ranks=num_ranks,
@@ -86,7 +88,14 @@ def sampler_source(
     stride = 1 if is_per_rank or is_split else num_ranks
     num_repeats = _num_repeats(batches[::stride])
     distinct = [batch for index, batch in enumerate(batches) if index // stride % num_repeats == 0]
-    return source.with_repetition(num_repeats, num_copies=num_repeats * (_group_size(distinct) if size else 1))
+    group_size = _group_size(distinct) if size else 1
+    num_copies = num_repeats * group_size
+    has_whole_generations = batch_size % group_size == 0 and epoch_size % (num_repeats * batch_size) == 0
+    if num_copies > 1 and size and has_whole_generations and (num_ranks == 1 or not is_per_rank):
+        num_prompts = batch_size // group_size
+        generations = Generations(order=order, num_prompts=num_prompts, group_size=group_size, num_repeats=num_repeats)
+        source = replace(source, generations=generations)
+    return source.with_repetition(num_repeats, num_copies=num_copies)
 
 
 def follows_its_sampler(loader: DataLoader[Any], sampler: Any) -> bool:

@@ -15,6 +15,8 @@ import torch
 
 from hf_diloco.data.readers.read_errors import is_environment_error
 from hf_diloco.data.sources.dataset_state import DatasetState
+from hf_diloco.data.sources.sample import Value, summarize
+from hf_diloco.protocol.data_records import DataSample
 
 NUM_SAMPLES = 32
 
@@ -32,6 +34,7 @@ class TableProbe(NamedTuple):
     fingerprints: Fingerprints
     is_stable: bool  # an index gives the same example each time
     generators: tuple[Any, ...]  # of the dataset's own, that it draws from to make an example
+    sample: DataSample
 
 
 def table_fingerprint(dataset: Any) -> str:
@@ -46,32 +49,54 @@ def probe_table(dataset: Any) -> TableProbe:
     size = len(dataset)
     indices = sorted({(size - 1) * sample // (NUM_SAMPLES - 1) for sample in range(NUM_SAMPLES)})
     state = DatasetState(dataset)
-    first, second = (column_digests(_readable(dataset, indices), seed=0) for _ in range(2))
+    values: dict[int, dict[str, Value]] = {}
+    first, second = (column_digests(_readable(dataset, indices, values), seed=0) for _ in range(2))
     generators = tuple(state.used_generators())
     if first == second:  # whatever else has changed is a cache
         state.restore_generators()
     else:
         state.restore()
     stable = {key: digest for key, digest in first.items() if second.get(key) == digest}
-    return TableProbe(combine(size, stable), first == second, generators)
+    sample = summarize(size, values, [name for name, is_exact in stable if not is_exact])
+    return TableProbe(combine(size, stable), first == second, generators, sample)
 
 
-def _readable(dataset: Any, indices: list[int]) -> Iterator[Any]:
-    """Yield examples by index. One bad example is left for the quarantine; a second one raises."""
+def _readable(dataset: Any, indices: list[int], values: dict[int, dict[str, Value]]) -> Iterator[Any]:
+    """Yield examples and record their values. One bad example is left for the quarantine; a second one raises."""
     has_failed = False
     for index in indices:
         try:
-            yield dataset[index]
+            example = dataset[index]
         except Exception as error:
             if has_failed or len(indices) == 1 or is_environment_error(error):
                 raise
             has_failed = True
+        else:
+            values[index] = values_of(example)
+            yield example
 
 
 def columns_of(example: Any) -> dict[str, Any]:
     """Return the values of an example by name. Anything but a mapping or a tuple is a single column."""
     columns = dict(enumerate(example)) if isinstance(example, tuple) else example
     return {str(name): value for name, value in columns.items()} if isinstance(columns, Mapping) else {"": example}
+
+
+def values_of(example: Any) -> dict[str, Value]:
+    """Separate the floats of each column of an example from a digest of the rest."""
+    values = {}
+    for name, value in columns_of(example).items():
+        floats: list[float] = []
+        values[name] = Value(digest_of(content_of(value, removed=floats)), floats)
+    return values
+
+
+def example_digest(example: Any) -> int:
+    """Hash an example for comparison between machines. Its floats count only if every column has some."""
+    values = values_of(example)
+    if all(value.floats for value in values.values()):
+        return digest_of(content_of(example))
+    return digest_of([values[name].digest for name in sorted(values) if name != "path"])
 
 
 def column_digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool], bytes]:
@@ -85,9 +110,9 @@ def column_digests(examples: Iterator[Any], seed: int) -> dict[tuple[str, bool],
     return digests
 
 
-def content_of(value: Any, exact: bool = False) -> bytes:
-    """Serialize an example for hashing. Floats are rounded unless ``exact`` is set."""
-    content = partial(content_of, exact=exact)
+def content_of(value: Any, exact: bool = False, removed: list[float] | None = None) -> bytes:
+    """Serialize an example for hashing. Floats are rounded unless ``exact`` is set, or moved to ``removed``."""
+    content = partial(content_of, exact=exact, removed=removed)
     if not exact and (floats := _floats(value)):
         value = np.array(floats, dtype=float)
     if value is None or isinstance(value, str | bytes | int | float):
@@ -97,7 +122,11 @@ def content_of(value: Any, exact: bool = False) -> bytes:
         value = (value.float() if value.is_floating_point() else value).numpy()
     if isinstance(value, np.ndarray):
         if value.dtype.kind == "f":  # the last bits of computed features differ between processors
-            return content([f"{number:.3g}" for number in value.ravel()[:: max(value.size // 16, 1)]])
+            picked = value.ravel()[:: max(value.size // 16, 1)]
+            if removed is None:
+                return content([f"{number:.3g}" for number in picked])
+            removed += picked.tolist()
+            return content(value.size)
         return content(value.tolist()) if value.dtype.hasobject else value.tobytes()
     if isinstance(value, Mapping):
         return content([value[key] for key in sorted(value, key=str) if key != "path"])

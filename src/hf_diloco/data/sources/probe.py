@@ -26,11 +26,14 @@ from hf_diloco.data.sources.fingerprint import (
     columns_of,
     combine,
     content_of,
+    values_of,
 )
 from hf_diloco.data.sources.generators import state_of
 from hf_diloco.data.sources.passes import CountedPasses, CumulativePasses, Passes
+from hf_diloco.data.sources.sample import Value, summarize
 from hf_diloco.data.sources.samplers import NotDistributableError
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataSample
 
 # What is read from these cannot be put back.
 _CONSUMABLE = (io.IOBase, queue.Queue, queue.SimpleQueue, multiprocessing.queues.Queue)
@@ -47,6 +50,7 @@ class StreamProbe(NamedTuple):
     starts_with_copies: bool = False  # the first two examples are equal
     passes: Passes | None = None  # set if a pass depends on the earlier ones
     generators: tuple[Any, ...] = ()  # of the stream's own, that it draws from for most examples
+    sample: DataSample | None = None
 
 
 def probe_stream(
@@ -83,8 +87,10 @@ def probe_stream(
         state.restore()
     if passes is not None and has_workers:  # only the state that the workers share outlives them
         passes = CountedPasses([counter for counter in first.counters if counter.is_property])
-    fingerprints = combine(dataset.num_shards if is_seeded else 0, first.digests)
-    return StreamProbe(fingerprints, first.starts_with_copies, passes, first.generators)
+    num_files = dataset.num_shards if is_seeded else 0
+    fingerprints = combine(num_files, first.digests)
+    sample = summarize(num_files, dict(enumerate(first.examples)), {name for name, _ in first.digests})
+    return StreamProbe(fingerprints, first.starts_with_copies, passes, first.generators, sample)
 
 
 def holds_consumable(iterable: Any) -> bool:
@@ -115,6 +121,7 @@ class _Head:
 
     Attributes:
         digests: The digests of the examples, by column.
+        examples: The values of each example, for the dataset's sample.
         counters: The integers of the stream that are now one above their initial value.
         keeps_drawing: Whether the global generators were used for most examples.
         generators: The stream's own generators that were used for most examples.
@@ -123,6 +130,7 @@ class _Head:
 
     def __init__(self, dataset: Any, state: DatasetState, *, seed: int, reads_copy: bool) -> None:
         self._columns: dict[str, list[int]] = defaultdict(list)  # a hash of each value
+        self.examples: list[dict[str, Value]] = []
         self._global_states: list[int] = []  # likewise, after each example
         self._own_states: list[tuple[Any, list[int]]] = [(generator, []) for generator in state.generators]
         if isinstance(dataset, datasets.IterableDataset):
@@ -150,6 +158,7 @@ class _Head:
                 own_states.append(hash(state_of(generator)))
             for name, value in columns_of(example).items():
                 self._columns[name].append(hash(content_of(value)))
+            self.examples.append(values_of(example))
             yield example
 
 

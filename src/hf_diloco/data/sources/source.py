@@ -14,11 +14,12 @@ from torch.utils.data import DataLoader
 
 from hf_diloco.data.readers.files.names import FileName
 from hf_diloco.data.readers.files.split_stream import SplitStream
+from hf_diloco.data.sources.generations import Generations
 from hf_diloco.data.sources.passes import Passes
 from hf_diloco.data.sources.probe import StreamProbe
 from hf_diloco.data.sources.sampler_order import SamplerOrder
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
-from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
 _T = TypeVar("_T")
 _WORKER_OPTIONS = ("timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers")
@@ -46,6 +47,7 @@ class Source:
     num_ranks: int = 1
     lengths: Sequence[int] = ()  # of the examples, for length grouping
     order: SamplerOrder | None = None  # set for a custom sampler that ``spec`` cannot describe
+    generations: Generations | None = None  # of a sampler that repeats its examples
     first_items: tuple[str, ...] = ()  # identify this rank's order or batches, if the fingerprint does not
     split: SplitStream | None = None  # of a stream whose files can be read separately
     survey: FileSurvey | None = None  # likewise
@@ -70,7 +72,20 @@ class Source:
         """Describe data whose batches each come ``num_repeats`` times in a row, and examples ``num_copies`` times."""
         block_size = math.lcm(self.spec.step_size, num_repeats * self.batch_size)
         block_size = 0 if block_size == self.spec.step_size else block_size
-        return replace(self, spec=self.spec._replace(num_copies=num_copies, block_size=block_size))
+        can_regroup = self.generations is not None
+        spec = self.spec._replace(
+            num_copies=num_copies,
+            block_size=block_size,
+            generation_size=num_repeats * self.batch_size if num_repeats > 1 or can_regroup else 0,
+            can_regroup=can_regroup,
+        )
+        return replace(self, spec=spec)
+
+    def in_run(self, plan: DataPlan) -> Source:
+        """Return this source with its sizes counted in the positions of the run that the learner has joined."""
+        spec = plan.for_learner(self.spec)
+        batch_size = math.ceil(self.batch_size * spec.num_copies / self.spec.num_copies)
+        return replace(self, spec=spec, batch_size=batch_size)
 
     def spec_with_content_keys(self) -> DataSpec:
         """Describe a stream of files for a run that release 0.5.0 started. This opens every local file."""

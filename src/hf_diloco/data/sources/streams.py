@@ -44,7 +44,7 @@ def described(source: Source, survey: FileSurvey | None = None) -> Source:
     except NotSplittableError as error:
         source = replace(source, why_unsplit=str(error))
     probe = source.survey.probe if source.survey else probe_stream(dataset, has_workers=source.loader.num_workers > 0)
-    spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias)
+    spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias, sample=probe.sample)
     source = replace(source, spec=spec, passes=probe.passes, generators=probe.generators)
     return _with_repetition(source) if probe.starts_with_copies and _may_repeat(source) else source
 

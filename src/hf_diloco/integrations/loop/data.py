@@ -152,7 +152,8 @@ class LoopData:
         if self.is_at_break and not 0 <= feed.next_epoch <= self._epoch:
             return 0
         assert feed.spec.epoch_size is not None
-        position = batch.spans[-1][1] if isinstance(feed, SpanFeed) else feed.progress + feed.source.batch_size
+        has_position = isinstance(feed, SpanFeed) and batch.spans
+        position = batch.spans[-1][1] if has_position else feed.progress + feed.source.batch_size
         num_left = min((batch.epoch + 1) * feed.spec.epoch_size, feed.spec.limit) - position
         return max(math.ceil(num_left / (feed.source.batch_size * feed.num_readers)), 1)
 

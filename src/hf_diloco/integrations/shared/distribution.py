@@ -11,12 +11,14 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.leases.identity import is_same_dataset
 from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.sources.fingerprint import digest_of
 from hf_diloco.data.sources.inspection import NotDistributableError
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataSpec
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +72,8 @@ def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.
         )
     elif num_shards:  # shards are distinct even if their sampled examples are equal
         assert plugin.learner_id is not None
-        source = _with_suffix(source, str(plugin.learner_id % num_shards))
+        partition = plugin.learner_id % num_shards
+        source = _with_suffix(source, str(partition), partition=partition)
     # A stream that is divided by leases or by shard_dataset must draw the same numbers on all learners.
     if own is None or (own.spec.order == "stream" and (source is not None or num_shards)):
         return TrainingData(source)
@@ -80,41 +83,58 @@ def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.
 class _RankData(NamedTuple):
     """A summary of one rank's training data, used to check that all ranks match."""
 
-    dataset: str
+    spec: DataSpec  # without the list of files
     batch_size: int
     rank: int
-    seed: int
     first_items: tuple[str, ...]
 
 
 def _agree(source: Source | None, group: dist.ProcessGroup | None) -> Source | None:
     """Return ``source`` with its sampling order included in the fingerprint, or None if the ranks' data differs."""
-    own = source and _RankData(_identity(source), source.batch_size, source.rank, source.spec.seed, source.first_items)
+    own = source and _RankData(_identity(source), source.batch_size, source.rank, source.first_items)
     ranks: list[Any] = [own] * (1 if group is None else group.size())
     if group is not None:
         dist.all_gather_object(ranks, own, group=group)
-    if source is None or len({one and (one.dataset, one.batch_size) for one in ranks}) > 1:
+    if source is None or None in ranks:
+        return None
+    if not all(_is_alike(one, ranks[0]) for one in ranks):
         return None
     if not source.first_items:
         return source
     starts = [one.first_items for one in ranks]  # a stream of batches differs per rank, unless it is dispatched
     if source.order is not None and source.order.is_per_rank:
         starts = list({one.rank: one.first_items for one in ranks}.values())
-        source = replace(source, order=replace(source.order, seed_offset=source.spec.seed - ranks[0].seed))
+        source = replace(source, order=replace(source.order, seed_offset=source.spec.seed - ranks[0].spec.seed))
     elif source.order is not None or source.num_ranks > 1:
         if len(set(starts)) > 1:
             return None
         starts = starts[:1]
-    return _with_suffix(source, order_digest(starts))
+    suffix = order = order_digest(starts)
+    if source.generations is not None:
+        order = str(digest_of(source.generations.prompts(seed=0, epoch=0)))
+    return _with_suffix(source, suffix, order=order)
 
 
-def _identity(source: Source) -> str:
+def _identity(source: Source) -> DataSpec:
     """Identify a dataset. The first examples of a stream do not matter if its shards are leased."""
-    return source.spec.dataset if source.spec.shards is None else str(digest_of(source.spec.shards.keys))
-
-
-def _with_suffix(source: Source, suffix: str) -> Source:
     spec = source.spec
-    alias = spec.alias and f"{spec.alias}-{suffix}"
-    shards = spec.shards and spec.shards._replace(family=f"{spec.shards.family}-{suffix}")
-    return replace(source, spec=spec._replace(dataset=f"{spec.dataset}-{suffix}", alias=alias, shards=shards))
+    if spec.shards is None:
+        return spec
+    return spec._replace(dataset=str(digest_of(spec.shards.keys, spec.shards.samples)), shards=None, sample=None)
+
+
+def _is_alike(one: _RankData, other: _RankData) -> bool:
+    is_same = one.spec.dataset == other.spec.dataset or is_same_dataset(one.spec, other.spec)
+    return is_same and one.batch_size == other.batch_size
+
+
+def _with_suffix(source: Source, suffix: str, **sample_fields: Any) -> Source:
+    """Add a distinction to the fingerprints of a dataset, and to its sample."""
+    spec = source.spec
+    spec = spec._replace(
+        dataset=f"{spec.dataset}-{suffix}",
+        alias=spec.alias and f"{spec.alias}-{suffix}",
+        shards=spec.shards and spec.shards._replace(family=f"{spec.shards.family}-{suffix}"),
+        sample=spec.sample and spec.sample._replace(**sample_fields),
+    )
+    return replace(source, spec=spec)

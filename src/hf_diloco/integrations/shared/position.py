@@ -30,6 +30,8 @@ GONE_BACK = "_gone-back"  # Trainer does not upload names that start with an und
 def run_position(member: Membership) -> dict[str, Any]:
     """Return the learner's current position in the run."""
     position = {"position": member.feed.progress, "bookmark": member.feed.bookmark} if member.feed else {}
+    if member.feed and member.feed.spec.can_regroup:  # a new run may count another number of positions per prompt
+        position["num_copies"] = member.feed.spec.num_copies
     return {"global_step": member.learner.global_step, "run_key": member.learner.run_key, **position}
 
 
@@ -47,7 +49,7 @@ def resumed(source: Source, saved: Mapping[str, Any], num_epochs: float | None, 
 def start_position(source: Source, saved: Mapping[str, Any]) -> int:
     """Return the number of examples that a checkpoint was trained on. Plain training may have had other batch sizes."""
     if "position" in saved:
-        return int(saved["position"])
+        return int(saved["position"] * source.spec.num_copies // saved.get("num_copies", source.spec.num_copies))
     spec, step = source.spec, saved.get("global_step", 0)
     scale = saved.get("num_ranks", source.num_ranks) / source.num_ranks
     step_size = round(spec.step_size * scale)

@@ -42,6 +42,8 @@ class DataClient:
         with self._lock:
             if cursor.lease is not None and len(cursor.lease.readers) > 1:  # leave surplus data to other learners
                 count = min(count, self._steps_left * cursor.spec.step_size - num_queued)
+            if cursor.spec.can_regroup:  # a generation that is cut short has to be padded
+                count += -count % cursor.spec.generation_size
             allotment = cursor.allot(
                 count,
                 is_linked=progress.link.is_up,

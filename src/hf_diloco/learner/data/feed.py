@@ -60,7 +60,7 @@ class DataFeed(ABC):
     ) -> None:
         assert learner.data_plan is not None
         self._plan = learner.data_plan
-        self.source = source
+        self.source = source.in_run(self._plan)
         self.spec = self._plan.spec
         self.progress = 0  # positions that the whole run has read
         self.schedule_step = 0  # step of the learning-rate schedule, in an epoch-based run
@@ -214,10 +214,13 @@ class SpanFeed(DataFeed):
         self, source: Source, learner: Leader | Follower, group: dist.ProcessGroup | None, parameters: Iterable[Tensor]
     ) -> None:
         super().__init__(source, learner, group, parameters)
+        source = self.source
         is_stream = self.spec.order == "stream"
         self._reader = StreamReader(source, self._plan, group) if is_stream else TableReader(source, self._plan)
         self._batches: Generator[Batch, None, None] | None = None
         self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions needed for prefetching
+        if source.spec.can_regroup:  # the first batch of a generation needs all of its prompts
+            self._reserve += source.spec.generation_size
         self._unloaded = SpanQueue()  # allotted positions that the reader has not returned
         self._is_short = False  # the last allotment was smaller than requested
         self._is_watched = False  # some queued data may have caused a failure

@@ -14,6 +14,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.identity import find_dataset, first_difference, position_conflict
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.matching import changes, matched
 from hf_diloco.data.leases.state import DataState
@@ -82,11 +83,8 @@ class Distribution:
             return self._bad_data.stop_reason
         spec = self._as_stored(spec)
         if known := state.datasets.get(spec.dataset):
-            if spec.order != known.spec.order:
-                return (
-                    f"This learner samples the training set in the order {spec.order!r}, but the run uses "
-                    f"{known.spec.order!r}. Use the same sampler on every learner."
-                )
+            if conflict := position_conflict(spec, known.spec):
+                return conflict
             if num_epochs is not None and spec.num_epochs != known.spec.num_epochs:
                 return (
                     f"This learner is set to train {spec.num_epochs:g} epochs, but the run trains "
@@ -123,15 +121,20 @@ class Distribution:
         if spec.dataset not in self._ledger.state.datasets:
             if change := self._describe_change(learner_id, spec):
                 self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
+            elif hello.num_shards is None:
+                self._warn_of_own_dataset(learner_id, spec)
             bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
+        else:
+            spec = spec.in_units_of(self._ledger.state.datasets[spec.dataset].spec)
         if bookmark:
             _start_from(self._ledger, bookmark, spec)
             spec = self._as_stored(spec)
         if spec.shards is not None:
             spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
-        if spec.shards is not None:  # a replay recognizes the learner's data by its own fingerprint
-            plan = plan._replace(spec=plan.spec._replace(dataset=hello.data.dataset))
+        # A replay recognizes the learner's data by one of its own fingerprints.
+        name = spec.dataset if spec.dataset == hello.data.alias else hello.data.dataset
+        plan = plan._replace(spec=plan.spec._replace(dataset=name, sample=None, can_regroup=spec.can_regroup))
         self._tape.record(
             events.DataJoin(
                 learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark
@@ -233,6 +236,21 @@ class Distribution:
                 learner_ids,
             )
 
+    def _warn_of_own_dataset(self, learner_id: int, spec: DataSpec) -> None:
+        """Tell both terminals that a learner's dataset is new to a run whose other learners already have one."""
+        state = self._ledger.state
+        other_id = min(state.readers.keys() - {learner_id}, default=None)
+        if other_id is None:
+            return
+        difference = first_difference(spec, state.datasets[state.readers[other_id].dataset].spec)
+        text = (
+            f"Learner {learner_id} has a different training set than learner {other_id}: {difference}. Each is read "
+            "in full, so data that is in both is trained on twice per epoch. If they should be the same, start a new "
+            "run with the same files, seeds and num_proc on every machine."
+        )
+        self._tape.warn(text, [learner_id])
+        self._links.send([learner_id], ms.Notice(text=text))
+
     def _warn_of_early_pass(self, learner_id: int) -> None:
         if not self._has_warned_of_early_pass:
             self._has_warned_of_early_pass = True
@@ -246,9 +264,8 @@ class Distribution:
     def _as_stored(self, spec: DataSpec) -> DataSpec:
         """Name a learner's dataset as the ledger does, and keep its files only if it is leased by file."""
         datasets = self._ledger.state.datasets
-        for name in (spec.alias, spec.dataset):  # the alias is the fingerprint of an earlier release
-            if name in datasets and datasets[name].catalog is None:
-                return spec._replace(dataset=name, shards=None)
+        if (known := find_dataset(datasets, spec)) is not None:
+            return spec._replace(dataset=known, shards=None)
         if spec.shards is None:
             return spec._replace(dataset=f"{spec.dataset}-whole") if spec.dataset in datasets else spec
         for name, data in datasets.items():
@@ -341,7 +358,8 @@ class Distribution:
         if before is None or not before.trained:
             return None
         return (
-            f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)})."
+            f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)}): "
+            f"{first_difference(spec, before.spec)}."
         )
 
 
@@ -411,5 +429,5 @@ def _is_valid(spec: DataSpec) -> bool:
 
 
 def _describe(spec: DataSpec) -> str:
-    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size:,} examples"
+    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size // max(spec.num_copies, 1):,} examples"
     return f"{size}, fingerprint {spec.dataset}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from hf_diloco.data.leases.identity import find_dataset
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
@@ -20,7 +21,7 @@ def longer_spec(saved: SavedRun, hello: Hello, total_steps: int | None) -> RunSp
     assert length is not None
     if run_spec.num_epochs is not None:
         known = saved.facts.data.datasets
-        if first.data is None or hello.data is None or not {hello.data.dataset, hello.data.alias} & known.keys():
+        if first.data is None or hello.data is None or find_dataset(known, hello.data) is None:
             return None
         if (num_epochs := hello.data.num_epochs or 0) <= run_spec.num_epochs:
             return None

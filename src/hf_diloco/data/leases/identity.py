@@ -1,0 +1,97 @@
+"""Decides whether two learners have the same dataset, and says where their datasets differ."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from hf_diloco.data.leases.state import DatasetState
+from hf_diloco.protocol.data_records import ColumnSample, DataSample, DataSpec
+
+_MAX_RELATIVE_ERROR = 0.02  # a few roundings to bf16, as in log probabilities that another GPU has computed
+_MAX_SHARE_OF_SPREAD = 0.5  # independent draws of the same quantity differ by 1.4 times their spread
+_NEGLIGIBLE_ERROR = 1e-5
+
+
+def find_dataset(datasets: Mapping[str, DatasetState], spec: DataSpec) -> str | None:
+    """Return the name of the dataset that ``spec`` describes, among those that are not leased by file."""
+    known = {name: data.spec for name, data in datasets.items() if data.catalog is None}
+    for name in (spec.alias, spec.dataset):  # a run of an earlier release has only a fingerprint
+        if name in known:
+            return name
+    return next((name for name, other in known.items() if is_same_dataset(spec, other)), None)
+
+
+def is_same_dataset(own: DataSpec, other: DataSpec) -> bool:
+    """Return whether two datasets hold the same examples in the same order, apart from the rounding of floats."""
+    if own.sample is None or other.sample is None:
+        return own.dataset == other.dataset
+    return _sample_difference(own.sample, other.sample, "examples") is None
+
+
+def first_difference(own: DataSpec, other: DataSpec) -> str:
+    """Describe the first way in which a dataset differs from another one, as a clause."""
+    if (own.order == "stream") != (other.order == "stream"):
+        return "only one of them is a stream"
+    if own.shards is not None and other.shards is not None:
+        return "they have no file in common, or files of the same name have other rows"
+    if own.shards is not None or other.shards is not None:
+        return "only one of them is read file by file"
+    if own.sample is not None and other.sample is not None:
+        unit = "files" if own.order == "stream" else "examples"
+        return _sample_difference(own.sample, other.sample, unit) or "their fingerprints differ"
+    if own.order == "stream":
+        return "their first batches differ, which may be due to the batch size or the number of ranks or workers"
+    return "their fingerprints differ"
+
+
+def position_conflict(own: DataSpec, run: DataSpec) -> str | None:
+    """Return why a learner that has the run's dataset would find other examples at its positions, if it would."""
+    if own.order != run.order:
+        return (
+            f"This learner samples the training set in the order {own.order!r}, but the run uses {run.order!r}. Use "
+            "the same sampler on every learner."
+        )
+    if own.can_regroup and (run.sample is None or is_same_dataset(own, run)):
+        return None
+    if not (own.generation_size or run.generation_size):
+        return None
+    if own.num_copies == run.num_copies and run.generation_size in (0, own.generation_size):
+        return None
+    return (
+        f"This learner's dataloader repeats {_repetition(own)}, but the run's repeats {_repetition(run)}. Use the "
+        "same generation batch size and gradient accumulation on every learner. With TRL, they may differ if the "
+        "dataset is not streamed."
+    )
+
+
+def _repetition(spec: DataSpec) -> str:
+    groups = f" in groups of {spec.generation_size // spec.num_copies}" if spec.generation_size else ""
+    return f"its examples {spec.num_copies} times{groups}"
+
+
+def _sample_difference(own: DataSample, other: DataSample, unit: str) -> str | None:
+    if own.size != other.size:
+        return f"it has {own.size:,} {unit} instead of {other.size:,}"
+    if names := {column.name for column in own.columns} ^ {column.name for column in other.columns}:
+        return f"only one of them has the column {min(names)!r}"
+    pairs = list(zip(own.columns, other.columns, strict=False))
+    if differing := [first.name for first, second in pairs if first.digest != second.digest]:
+        indices = [index for index, _ in set(own.rows) ^ set(other.rows)]
+        return f"the column {differing[0]!r} differs, first seen at example {min(indices, default=0):,}"
+    if differing := [first.name for first, second in pairs if not _has_close_floats(first, second)]:
+        return f"the numbers in the column {differing[0]!r} differ by more than rounding"
+    if own.partition != other.partition:
+        return "they are different partitions"
+    if own.order != other.order:
+        return "their samplers put the same examples in different orders"
+    return None
+
+
+def _has_close_floats(first: ColumnSample, second: ColumnSample) -> bool:
+    if len(first.projections) != len(second.projections):
+        return False
+    if not math.isclose(first.norm, second.norm, rel_tol=_MAX_RELATIVE_ERROR):
+        return False
+    tolerance = min(_MAX_RELATIVE_ERROR * first.norm, _MAX_SHARE_OF_SPREAD * first.spread)
+    return math.dist(first.projections, second.projections) <= tolerance + _NEGLIGIBLE_ERROR * first.norm
