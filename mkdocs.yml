@@ -19,7 +19,7 @@ plugins:
 nav:
   - Overview: README.md
   - Tutorials: [quickstart.md, pretraining.md]
-  - Guides to scripts and data: [from-ddp.md, trainer.md, accelerate.md, frameworks.md, data.md, loaders.md, bad-data.md]
+  - Guides to scripts and data: [from-ddp.md, trainer.md, accelerate.md, frameworks.md, data.md, bad-data.md]
   - Guides to deployment: [launch.md, gpu.md, plan.md, shards.md, transports.md, security.md]
   - Guides to running a job: [monitoring.md, recovery.md, operations.md, mirror.md, tuning.md, performance.md, troubleshooting.md, simulate.md, chaos.md]
   - Concepts: [architecture.md, algorithm.md, differences.md]

@@ -18,6 +18,8 @@ NUM_COMPARED = 64  # number of leading items that learners compare to check that
 class SamplerOrder:
     """Reproduces the order of a custom batch sampler for a given seed and epoch.
 
+    Each rank computes the indices of a whole epoch at once, and keeps them in memory.
+
     Attributes:
         sampler: The batch sampler, which is copied before each iteration. With packing, its items are index lists.
         num_batches: The length of the sampler.

@@ -52,7 +52,11 @@ class TrainingData(NamedTuple):
 
 
 def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.ProcessGroup | None) -> TrainingData:
-    """Inspect the training data on all ranks. If it differs between them or cannot be distributed, log why."""
+    """Inspect the training data on all ranks. If it differs between them or cannot be distributed, log why.
+
+    Such data is not divided by giving each learner every n-th batch, as DDP does with ranks. If the learners read
+    different files or one shared queue, that would discard examples that no other learner sees.
+    """
     own = None
     reason = "the ranks of this learner have different datasets"
     try:
