@@ -1,11 +1,12 @@
 """Measure the time of a merge, in units of one copy of the fp32 fragment in memory.
 
-    python benchmarks/syncer/merge_rate.py [--against 58eaa23] [--wire-format bf16 int4 int2] [--millions 21]
+    python benchmarks/syncer/merge_rate.py [--against b0a7560e] [--wire-format bf16 int4 int2] [--millions 21]
 
 The syncer decodes, checks and accumulates the updates, takes the outer step, then encodes and hashes the result. A
 learner encodes one update, then decodes and verifies the result and computes its correction, on one thread. Network and
 disk are not included. Each commit runs in its own process, and they take turns, so that both see the same machine load.
-Figures are medians of elapsed time, and need two idle cores. The copy runs on one thread.
+Figures are medians of elapsed time, and need two idle cores. The copy runs on one thread. The ratio between two
+commits is one of CPU time, which depends less on the load.
 
 The lower bound is the memory traffic of reading each input once and writing each output once. The speed-up of
 independent single-threaded processes shows how much the machine gains from more cores. It is measured for a merge, and
@@ -32,13 +33,21 @@ import torch
 from baseline import environments
 
 from hf_diloco import SyncerConfig
-from hf_diloco.algorithm import codec
-from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.learner import exchange
-from hf_diloco.protocol.messages import Version
-from hf_diloco.storage.global_model.state import GlobalState
+
+try:
+    from hf_diloco.algorithm import codec
+    from hf_diloco.algorithm.merge import MergeAccumulator
+    from hf_diloco.protocol.messages import Version
+    from hf_diloco.storage.global_model.state import GlobalState
+except ModuleNotFoundError:  # a commit before 0.6
+    from hf_diloco.core.merge import MergeAccumulator
+    from hf_diloco.core.messages import Version
+    from hf_diloco.syncer.state import GlobalState
+
+    from hf_diloco.core import codec
 
 HAS_KERNELS = hasattr(exchange, "arithmetic_for")
 INDEPENDENT_ACTIONS = ("merge", "multiply")
@@ -50,7 +59,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=2048, help="the hidden size, which each matrix has as one side")
     parser.add_argument("--learners", type=int, default=8)
     parser.add_argument("--wire-format", nargs="+", default=["bf16", "int4", "int2"])
-    parser.add_argument("--merge", default="balanced", help="the merge rule")
+    parser.add_argument("--merge", help="the merge rule; by default, that of each commit")
     parser.add_argument("--threads", type=int, default=2, help="the thread count to compare with one thread")
     parser.add_argument("--merges", type=int, default=15)
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit")
@@ -79,6 +88,9 @@ def main() -> None:
                 flush=True,
             )
         current = results["current"]
+        if options.against:
+            ratio = current["merge cpu"] / results[options.against]["merge cpu"]
+            print(f"A merge takes {ratio:.3f} times the CPU time that it takes at {options.against}")
         merge, products = (current[action] / current[f"independent {action}"] for action in INDEPENDENT_ACTIONS)
         print(f"{options.threads} independent processes: {merge:.2f} times as fast, matrix products {products:.2f}")
 
@@ -133,7 +145,9 @@ def serve(options: argparse.Namespace) -> None:
         seconds = {}
         for action in actions:
             work.set_threads(options.threads if action == "threaded" else 1)
+            cpu_seconds = time.process_time()
             seconds[action] = elapsed(work.merge if action == "threaded" else getattr(work, action))
+            seconds[f"{action} cpu"] = time.process_time() - cpu_seconds
         print(json.dumps(seconds | {"add": work.add_seconds}), flush=True)
 
 
@@ -151,7 +165,8 @@ class Work:
         self.payloads += [self.payloads[0].roll(shift) for shift in shifts]  # other updates, by whole blocks
         self.live += self.anchor
         self.buffer = new_buffer(self.size)
-        self.state = GlobalState(layout, SyncerConfig(wire_format=wire_format, merge=options.merge))
+        rule = {"merge": options.merge} if options.merge else {}
+        self.state = GlobalState(layout, SyncerConfig(wire_format=wire_format, **rule))
         self.state.set_initial(0, self.anchor)
         self.digest = codec.digest(codec.decode(self.payloads[0], wire_format, (self.size,)).add_(self.anchor))
         self.add_seconds = 0.0

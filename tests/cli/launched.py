@@ -68,6 +68,8 @@ def main() -> None:
         vocab_size=48 if is_other else 32, hidden_size=16, intermediate_size=32, num_hidden_layers=2,
         num_attention_heads=2, num_key_value_heads=1, bos_token_id=0, eos_token_id=0,
     )  # fmt: skip
+    if "--large" in sys.argv:
+        config.vocab_size = 66_000  # two matrices with more than a million parameters each
     rows = torch.randint(0, 32, (256, 16)).tolist()
     data = [{"input_ids": row, "labels": row} for row in rows]
     args = TrainingArguments(

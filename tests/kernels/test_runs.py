@@ -49,7 +49,9 @@ def test_replay_handles_switch_to_fused_kernels(tmp_path, monkeypatch):
             del line["arithmetic"]
     for mode in ("always", "never"):
         monkeypatch.setenv("HF_DILOCO_KERNELS", mode)
-        assert torch.equal(parameters(test_replay.replay(tape, model)[1].models[0]), parameters(world.models[0]))
+        replayed, threads = test_replay.replay(tape, model)
+        assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
+        assert replayed.state.arithmetic.name == "fused-1"
 
     merges[0]["arithmetic"] = "fused-99"
     with pytest.raises(DiLoCoError, match="unknown arithmetic"):

@@ -215,7 +215,8 @@ def test_restarted_syncer_is_told_of_the_rollback(tmp_path, monkeypatch, capsys)
     monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *rest.split()])
     with pytest.raises(SystemExit, match=r"^1$"):
         main()
-    assert (tmp_path / "run/logs/syncer.log").read_text() == "--sync-every 5 --rollback-to 7 --skip-data\n" * 2
+    # The stored settings are not repeated, because a flag would make an automatic one explicit.
+    assert (tmp_path / "run/logs/syncer.log").read_text() == "--syncer-shards 1 --rollback-to 7 --skip-data\n" * 2
     assert f"To resume the run: hf-diloco launch {rest}" in capsys.readouterr().out
 
 

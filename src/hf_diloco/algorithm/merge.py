@@ -85,9 +85,12 @@ class MergeAccumulator:
         if weight > 0.0:
             self.num_updates += 1
             self.total_weight += weight
-            operation, factors = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight)
-            self._combine(update, operation, factors, in_place=in_place)
+            self._accumulate(update, weight, norms, in_place=in_place)
         return norm
+
+    def _accumulate(self, update: Slabs, weight: float, norms: Tensor, *, in_place: bool) -> None:
+        operation, factors = self._mean.add(self._pooled(norms, 1.0), weight, self.total_weight)
+        self._combine(update, operation, factors, in_place=in_place)
 
     def result(self) -> Tensor:
         """Finish the merge in place and return the flat pseudogradient. No more updates can be added afterwards.

@@ -15,6 +15,8 @@ import math
 from collections.abc import Mapping
 from typing import Protocol
 
+from hf_diloco.core.factories import is_factory_name
+
 
 class Work(Protocol):
     """The amount of training in an update."""
@@ -55,8 +57,8 @@ def share_of_step(increments: Mapping[int, Work], rates: Mapping[int, float]) ->
 
 
 def step_scale(share: float, merge: str) -> float:
-    """Return the factor of the outer step for a round with the share s: s for a mean, and √s for RDA.
+    """Return the factor of the outer step for a round with the share s: √s for RDA, and s for any other rule.
 
     RDA keeps the length of one update. Parts that are mostly independent add up to it by their squares.
     """
-    return share if merge == "average" else math.sqrt(share)
+    return share if merge == "average" or is_factory_name(merge) else math.sqrt(share)

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.cli.factories import import_factory
 from hf_diloco.cli.help import show_all_options
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
+from hf_diloco.core.factories import factory_names
 from hf_diloco.core.settings import ACCEPT_AUTO, AUTO, SyncerConfig, without_auto
 from hf_diloco.launcher.commands import as_flags as as_flags
 from hf_diloco.launcher.config_file import job_defaults, resolve_defaults, run_settings
@@ -151,7 +153,14 @@ def with_settings(command: Command) -> Command:
 
 def with_resumable_settings(command: Command) -> Command:
     """Add the options of `with_settings`, but also pass on the value "auto", which resets a stored setting."""
-    return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(command)
+
+    @functools.wraps(command)
+    def with_imports(settings: dict[str, Any], **others: Any) -> None:
+        for setting, name in factory_names(settings).items():
+            import_factory(setting, name)
+        command(settings=settings, **others)
+
+    return with_flags(SyncerConfig, "settings", _SYNCHRONIZATION)(with_imports)
 
 
 def with_job_options(command: Command) -> Command:

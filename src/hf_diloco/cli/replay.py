@@ -13,7 +13,10 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
+from hf_diloco.cli.factories import MergeOption, OuterOptimizerOption, import_factories
 from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, ScriptArgs, script_command
+from hf_diloco.core.factories import require_registered
+from hf_diloco.core.settings import config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment, training_command
@@ -38,6 +41,8 @@ def replay(
     run_dir: RunDir = None,
     accelerate_config: AccelerateConfig = None,
     module: Module = False,
+    outer_optimizer: OuterOptimizerOption = None,
+    merge: MergeOption = None,
 ) -> None:
     """Reproduce a run on this machine from its event tape: `hf-diloco replay RUN_DIR -- train.py ...`.
 
@@ -58,6 +63,9 @@ def replay(
     from hf_diloco.syncer.export.model_directory import export_model
 
     recording = Recording(read_events(source.tape))
+    import_factories(outer_optimizer, merge)
+    for config in (recording.config, *recording.configs.values()):
+        require_registered(config_to_dict(config))
     launchers = plan_launchers(max(recording.processes) + 1, accelerate_config or [], None, names_of_gpus())
     if any(launcher.num_processes > 1 for launcher in launchers):
         raise ConfigError("Replay supports one process per learner. Set num_processes to 1 in --accelerate-config.")

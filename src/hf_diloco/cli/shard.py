@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from hf_diloco.cli.factories import MergeOption, OuterOptimizerOption, import_factories
 from hf_diloco.config import DiLoCoPlugin, read_secret_file, split_address
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS
 from hf_diloco.storage.run_directory import RunDirectory
@@ -46,6 +47,8 @@ def shard(
             metavar="CODE", min=0, max=125, help="Exit code after SIGTERM, so that a scheduler can replace the shard."
         ),
     ] = 0,
+    outer_optimizer: OuterOptimizerOption = None,
+    merge: MergeOption = None,
 ) -> None:
     """Run one shard of a syncer that was started with --syncer-shards N.
 
@@ -63,6 +66,7 @@ def shard(
         token = DiLoCoPlugin(syncer=coordinator, learner_id=0).read_token()
     else:
         token = read_secret_file(token_file, repair=True)
+    import_factories(outer_optimizer, merge)
 
     from hf_diloco.syncer.shards.network import rpc_shard  # imports torch, which takes seconds
 

@@ -26,7 +26,8 @@ from hf_diloco.cli.options import (
     with_resumable_settings,
 )
 from hf_diloco.config import split_address
-from hf_diloco.core.settings import SyncerConfig, config_from_dict
+from hf_diloco.core.factories import factory_names
+from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
 from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
 from hf_diloco.links.port.starting import StartingPort
@@ -161,7 +162,7 @@ def _serve(
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: service.stop())
     stopped = threading.Event()
-    watcher = threading.Thread(target=_watch, args=(directory, display, tracking, stopped), daemon=True)
+    watcher = threading.Thread(target=_watch, args=(config, directory, display, tracking, stopped), daemon=True)
     watcher.start()
 
     def announce_linger() -> None:
@@ -217,7 +218,9 @@ def _previous_port(directory: RunDirectory, host: str) -> int:
     return port if host_before == host else 0
 
 
-def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None, stopped: threading.Event) -> None:
+def _watch(
+    config: SyncerConfig, directory: RunDirectory, display: Display, tracking: Tracking | None, stopped: threading.Event
+) -> None:
     """Update the display and the trackers from the status file."""
     has_printed_instructions, last_written = False, directory.load_status().time  # written by the previous process
     while not stopped.wait(_REFRESH_SECONDS):
@@ -226,7 +229,8 @@ def _watch(directory: RunDirectory, display: Display, tracking: Tracking | None,
             continue
         if not has_printed_instructions:
             has_printed_instructions = True
-            display.message(join_instructions(status.address, directory, status.syncer_shards or 1))
+            factories = factory_names(config_to_dict(config))
+            display.message(join_instructions(status.address, directory, status.syncer_shards or 1, **factories))
         display.update(status)
         if tracking:
             tracking.log(status)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from hf_diloco.core.factories import is_factory_name, with_named_factories
 from hf_diloco.errors import ConfigError, Setting
 
 # Block layout of each wire format in core.codec: (values per block, bytes per block).
@@ -44,16 +45,17 @@ class _DefaultRate(float):
 
 
 class _Origin(NamedTuple):
-    """The values that a config filled in under a preset. `dataclasses.replace` passes this record to the copy."""
+    """The values that a config filled in, and what they depend on. `dataclasses.replace` passes this to the copy."""
 
     preset: str | None
+    outer_optimizer: str | None
     filled: dict[str, Any]
 
 
 AUTO = "auto"  # as the value of a setting, selects its default
 NOT_GIVEN = "not_given"  # the key under which stored settings list those that the user did not set
-OUTER_SETTINGS = ("outer_lr", "outer_momentum")
-# Whoever configures the outer optimizer gets exactly that optimizer, without the additions of the default.
+OUTER_SETTINGS = ("outer_lr", "outer_momentum", "outer_optimizer")
+# An outer optimizer that the user configures runs as specified, without the additions of the default.
 IMPLIED_BY_OUTER_SETTINGS = {"merge": "rda", "outer_boost": 0.0, "weight_decay_exponent": 0.0}
 _AUTOMATIC_SINCE_0_6 = ("wire_format", "sync_every", "expected_learners")
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced")
@@ -85,7 +87,8 @@ class SyncerConfig:
     """Settings of a run. The syncer owns them and sends them to each learner that joins.
 
     Defaults and the preset are resolved when the config is created, so each field holds the value in effect. A copy
-    made with `dataclasses.replace` is resolved again only if its preset differs.
+    made with `dataclasses.replace` is resolved again only if its preset or outer optimizer differs. ``merge`` and
+    ``outer_optimizer`` also accept a function, and then hold its name.
 
     Raises:
         ConfigError: A value has the wrong type or is out of range.
@@ -126,7 +129,7 @@ class SyncerConfig:
         _DefaultText("balanced"),
         "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
         "balanced (orthogonal, but dominant directions keep their length), rda-per-tensor (as in the paper), "
-        "or average. If an outer optimizer setting is given, the default is rda.",
+        "average, or your own as module:function. If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
         _DefaultText("carry"),
@@ -222,13 +225,18 @@ class SyncerConfig:
         "Divide the weight decay of AdamW by expected_learners to this power. With 0.5, it regularizes about as much "
         "as in data-parallel training on the combined batch. If outer_lr or outer_momentum is given, the default is 0.",
     )
+    outer_optimizer: str | None = _setting(
+        None,
+        "Your own outer optimizer, as module:function. The function takes a list of parameters and returns a PyTorch "
+        "optimizer. Like outer_lr, it changes other defaults. Default: SGD with outer_lr and outer_momentum.",
+    )
     _origin: InitVar = None  # type: ignore[type-arg]  # Python 3.10 cannot evaluate `InitVar[...]` as a type hint
 
     def __post_init__(self, origin: _Origin | None) -> None:
         values = {name: getattr(self, name) for name in DEFAULTS}
-        resolved, not_given = _resolve(values, origin)
+        resolved, not_given = _resolve(with_named_factories(values), origin)
         filled = {name: resolved[name] for name in not_given}
-        vars(self).update(resolved, _origin=_Origin(resolved["preset"], filled))
+        vars(self).update(resolved, _origin=_Origin(resolved["preset"], resolved["outer_optimizer"], filled))
         self._validate()
 
     def _validate(self) -> None:
@@ -248,7 +256,10 @@ class SyncerConfig:
         require(self, "outer_momentum", 0 <= (self.outer_momentum or 0) < 1, "at least 0 and below 1")
         require(self, "outer_boost", 0 <= self.outer_boost < math.inf, "at least 0, and finite")
         require(self, "weight_decay_exponent", 0 <= self.weight_decay_exponent <= 1, "between 0 and 1")
-        require(self, "merge", self.merge in MERGE_RULES, "one of " + ", ".join(MERGE_RULES))
+        is_rule = self.merge in MERGE_RULES or is_factory_name(self.merge)
+        require(self, "merge", is_rule, f"one of {', '.join(MERGE_RULES)}, or module:function")
+        if self.outer_optimizer is not None:
+            self._validate_custom_optimizer()
         require(self, "on_arrival", self.on_arrival in ("carry", "overwrite"), "carry or overwrite")
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
         require(self, "local_mix", 0 <= self.local_mix < 1, "at least 0 and below 1")
@@ -271,6 +282,22 @@ class SyncerConfig:
                 ", or raise ",
                 Setting("expected_learners"),
                 " to the number of learners you start.",
+            )
+
+    def _validate_custom_optimizer(self) -> None:
+        require(self, "outer_optimizer", is_factory_name(self.outer_optimizer), "of the form module:function")
+        is_ignored = {
+            "outer_lr": "outer_lr" not in _filled(self),
+            "outer_momentum": "outer_momentum" not in _filled(self),
+            "outer_boost": self.outer_boost > 0,
+            "merge": self.merge not in ("rda", "rda-per-tensor", "average") and not is_factory_name(self.merge),
+        }
+        if name := next(filter(is_ignored.get, is_ignored), None):
+            raise ConfigError(
+                Setting(name, getattr(self, name)),
+                " is part of the built-in outer step, which ",
+                Setting("outer_optimizer"),
+                " replaces. Omit one of them.",
             )
 
     def __eq__(self, other: object) -> bool:
@@ -335,7 +362,7 @@ def _resolve(values: dict[str, Any], origin: _Origin | None) -> tuple[dict[str, 
         given = without_auto({name: value for name, value in values.items() if not _is_unset(name, value)})
     else:
         unchanged = [name for name, value in origin.filled.items() if _is_same(values[name], value)]
-        if values["preset"] == origin.preset:
+        if (values["preset"], values["outer_optimizer"]) == (origin.preset, origin.outer_optimizer):
             return {name: _plain(name, value) for name, value in values.items()}, unchanged
         given = {name: value for name, value in values.items() if name not in unchanged and not _is_unset(name, value)}
     resolved = {name: _plain(name, value) for name, value in DEFAULTS.items()} | with_implied_settings(given)
@@ -429,7 +456,7 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
         raise ConfigError(f"{NOT_GIVEN} must be a list of settings, not {not_given!r}.")
     settings = DEFAULTS | with_implied_settings(settings)  # a run that predates outer_boost has none
     filled = {name: value for name, value in settings.items() if name in not_given}
-    return SyncerConfig(**settings, _origin=_Origin(settings["preset"], filled))
+    return SyncerConfig(**settings, _origin=_Origin(settings["preset"], settings["outer_optimizer"], filled))
 
 
 def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
@@ -442,7 +469,7 @@ def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[st
     changed = {name: getattr(source, name) for name in names}
     filled = {name: value for name, value in _filled(config).items() if name not in changed}
     filled |= {name: value for name, value in _filled(source).items() if name in changed}
-    return dataclasses.replace(config, **changed, _origin=_Origin(config.preset, filled))
+    return dataclasses.replace(config, **changed, _origin=_Origin(config.preset, config.outer_optimizer, filled))
 
 
 def changed_on_resume(config: SyncerConfig, changes: Mapping[str, Any]) -> SyncerConfig:
@@ -451,7 +478,7 @@ def changed_on_resume(config: SyncerConfig, changes: Mapping[str, Any]) -> Synce
     A new value changes only its own setting. "auto" restores the preset's value or the default. If that leaves the
     outer optimizer at its defaults, the settings that configuring it had implied are restored too.
     """
-    defaults = SyncerConfig(preset=config.preset)
+    defaults = SyncerConfig(preset=config.preset, outer_optimizer=config.outer_optimizer)
     explicit = without_auto(changes)
     restored = changes.keys() - explicit.keys()
     values = config_to_dict(copy_settings(config, defaults, restored))

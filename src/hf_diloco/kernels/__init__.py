@@ -1,4 +1,4 @@
-"""Compiled kernels that speed up ``core.arithmetic``, and the logic that selects an implementation.
+"""Compiled kernels that speed up ``algorithm.arithmetic``, and the logic that selects an implementation.
 
 | Module | Purpose |
 |---|---|

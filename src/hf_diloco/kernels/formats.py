@@ -27,6 +27,7 @@ def decode_block(k: Builder, wire_format: str, data: Array, block: Value) -> Val
         # Shifting a code into the low exponent bits yields its level times 2^-120, even for zero.
         levels = ((_codes(data.at(2), 4) >> 5) & (_SIGN | 7 << 23)).view(F32) * 2.0**120
         return levels * _read_scale(k, data, BF16_MAX)
+    assert wire_format == "int2", f"no kernel decodes {wire_format}"
     codes = _codes(data.at(4), 2)
     magnitudes = _read_scale(k, data.at(2), BF16_MAX).where(codes << 1 < 0, _read_scale(k, data, BF16_MAX))
     return (magnitudes.view(I32) ^ (codes & _SIGN)).view(F32)
@@ -55,6 +56,7 @@ def encode_block(k: Builder, wire_format: str, data: Array, block: Value, values
         codes = (((size + (1 << 22)) >> 23) - 120).at_most(7).at_least((size >= 120 << 23).to(I32))
         data.store(2, _packed(codes | ((bits >> 28) & 8), 4))
     else:
+        assert wire_format == "int2", f"no kernel encodes {wire_format}"
         is_large = _write_magnitudes(data, sizes.view(F32), largest.view(F32))
         data.store(4, _packed(is_large.to(I32) | ((values.view(I32) >> 30) & 2), 2))
 

@@ -192,6 +192,8 @@ class FusedArithmetic(Arithmetic):
         wire_format: str,
         scale: float = 1.0,
     ) -> tuple[Tensor, str]:
+        if type(outer) is not OuterOptimizer:  # the kernels implement only the built-in step
+            return super().step_and_publish(fragment, outer, merged, num_learners, published, wire_format, scale)
         size = fragment.num_parameters
         delta = _Operand(merged, size)
         step = outer.begin_step("value", num_learners, scale)

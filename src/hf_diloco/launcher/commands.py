@@ -236,10 +236,10 @@ def syncer_environment() -> dict[str, str]:
     return {"OMP_WAIT_POLICY": "PASSIVE", **clean_environment(), **secret, "PYTHONUNBUFFERED": "1"}
 
 
-def shard_arguments(address: str, index: int, run_dir: Path, host: str) -> list[str]:
+def shard_arguments(address: str, index: int, run_dir: Path, host: str, **factories: str) -> list[str]:
     """Return the `hf-diloco` arguments that start a syncer shard on `host` and connect it to `address`."""
     options = {"index": index, "shard_dir": run_dir / "shards" / str(index), "listen": join_address(host, 0)}
-    return ["shard", address, *as_flags(options)]
+    return ["shard", address, *as_flags(options), *as_flags(factories)]
 
 
 def drain_environment(grace_seconds: float) -> dict[str, str]:

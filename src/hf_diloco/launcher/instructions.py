@@ -30,7 +30,7 @@ def own_command() -> str:
     return shlex.join(["hf-diloco", *sys.argv[1:]])
 
 
-def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1) -> str:
+def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1, **factories: str) -> str:
     """Return instructions for connecting learners and additional syncer shards to the syncer at `address`."""
     host, port = split_address(address)
     arguments = [*epochs_option(directory), "train.py"]
@@ -38,7 +38,7 @@ def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: 
         return (
             f"The syncer at {address} accepts local connections only. Use --listen 0.0.0.0:29600 for other machines.\n"
             f"Run this command once for each learner:\n  {join_command(address, str(directory.token), arguments)}"
-        ) + _shard_instructions(address, directory, num_syncer_shards, host, str(directory.token))
+        ) + _shard_instructions(address, directory, num_syncer_shards, host, str(directory.token), factories)
     others: list[str] = []
     if directory.advertised.exists():
         address = advertised_address(directory.advertised.read_text(encoding="utf-8"), port)
@@ -53,12 +53,23 @@ def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: 
     if others:
         lines.append(f"If {address} is unreachable, try this machine's other addresses: {', '.join(others)}.")
     wildcard = "::" if address.startswith("[") else "0.0.0.0"
-    return "\n".join(lines) + _shard_instructions(address, directory, num_syncer_shards, wildcard, TOKEN_COPY)
+    return "\n".join(lines) + _shard_instructions(
+        address, directory, num_syncer_shards, wildcard, TOKEN_COPY, factories
+    )
 
 
-def _shard_instructions(address: str, directory: RunDirectory, num_shards: int, host: str, token_file: str) -> str:
+def _shard_instructions(
+    address: str, directory: RunDirectory, num_shards: int, host: str, token_file: str, factories: dict[str, str]
+) -> str:
     commands = [
-        shlex.join(["hf-diloco", *shard_arguments(address, index, directory.path, host), "--token-file", token_file])
+        shlex.join(
+            [
+                "hf-diloco",
+                *shard_arguments(address, index, directory.path, host, **factories),
+                "--token-file",
+                token_file,
+            ]
+        )
         for index in range(1, num_shards)
     ]
     return "\n  ".join(["\nThis process is syncer shard 0. Start the others:", *commands]) if commands else ""

@@ -105,7 +105,9 @@ class LocalRun(Supervisor):
 
     def start_shard(self, index: int, log: Path, address: str) -> Child:
         """Start a syncer shard as a child process."""
-        arguments = shard_arguments(dial_address(address), index, self.directory.path, split_address(address)[0])
+        arguments = shard_arguments(
+            dial_address(address), index, self.directory.path, split_address(address)[0], **self._factories
+        )
         return Child(
             f"Syncer shard {index}",
             [sys.executable, *CLI, *arguments, "--token-file", str(self.directory.token)],

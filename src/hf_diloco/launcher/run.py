@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.config import DiLoCoPlugin, choose_transport
+from hf_diloco.core.factories import factory_names, with_named_factories
 from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, minimal_settings, without_auto
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
@@ -192,7 +193,7 @@ class Run:
             settings = stored or self._new_settings(supervisor.num_startable_learners)
             config = config_from_dict(settings)
             if stored:  # the syncer reads the stored settings itself; as flags, they would all become explicit
-                settings = self._settings | {name: stored[name] for name in ("syncer_shards", "num_shards")}
+                settings = self._settings | {"syncer_shards": config.syncer_shards, "num_shards": config.num_shards}
             store_epochs(directory, epochs)
             directory.address.unlink(missing_ok=True)  # the learners are given the new port
         self._stale_status_time = directory.load_status().time
@@ -330,4 +331,8 @@ def _explicit_settings(config: SyncerConfig | Mapping[str, Any] | None) -> dict[
         config = config_from_dict(config)
     if isinstance(config, SyncerConfig):
         config = minimal_settings(config)
-    return _without_none(config or {})
+    settings = with_named_factories(_without_none(config or {}))
+    for setting, name in factory_names(settings).items():
+        if name.startswith("__main__:"):
+            raise ConfigError(f"The syncer's process cannot import {setting}={name}. Move it to a module of its own.")
+    return settings

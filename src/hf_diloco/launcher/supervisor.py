@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from hf_diloco.core.factories import factory_names
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import CLI, as_flags, syncer_environment
 from hf_diloco.launcher.learner import as_variables
@@ -69,6 +70,7 @@ class Supervisor(abc.ABC):
         self._num_stop_requests = 0
         self._num_skipped = 0
         self._transport: str | None = None
+        self._factories: dict[str, str] = {}  # a shard imports only what its own options name
         self._learner_messages = LearnerMessages()
         self._earlier_model = self._model_files()
 
@@ -109,6 +111,7 @@ class Supervisor(abc.ABC):
         """
         self.reporter = reporter
         self._transport = options.get("transport")
+        self._factories = factory_names(options)
         started_at = time.monotonic()
         self._stop_channels = [StopChannel() for _ in range(options.get("syncer_shards", 1))]
         try:

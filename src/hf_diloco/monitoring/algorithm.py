@@ -14,11 +14,11 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
     causes = [_flag(name) for name in OUTER_SETTINGS if given.get(name) is not None]
     implied = [f"{_flag(name)} {value}" for name, value in implied_settings(config).items()]
     if causes and implied:
-        remedy = " ".join(f"{flag} auto" for flag in causes)
-        message(
-            f"Setting {' and '.join(causes)} also selects {' '.join(implied)}. For the default merge, pass {remedy}.",
-            "yellow",
-        )
+        notice = f"Setting {' and '.join(causes)} also selects {' '.join(implied)}."
+        if not config.outer_optimizer:
+            resets = [f"{flag} auto" for flag in causes]
+            notice += f" For the default merge, pass {' '.join(resets)}."
+        message(notice, "yellow")
 
 
 def _flag(name: str) -> str:
@@ -37,6 +37,8 @@ def _merges(config: SyncerConfig) -> str:
 
 
 def _outer_optimizer(config: SyncerConfig) -> str:
+    if config.outer_optimizer:
+        return f"outer optimizer {config.outer_optimizer}"
     momentum = "auto" if config.outer_momentum is None else f"{config.outer_momentum:g}"
     return f"outer SGD (lr {config.outer_lr:g}, momentum {momentum}, boost {config.outer_boost:g})"
 

@@ -11,6 +11,8 @@ from typing import Any
 
 from torch import Tensor
 
+from hf_diloco.algorithm.recipe import check_custom_parts
+from hf_diloco.core.factories import require_registered
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
@@ -75,6 +77,7 @@ class Syncer:
     ) -> None:
         self.config = config
         check_environment()
+        require_registered(config_to_dict(config))
         self._links = links
         self._directory = run_directory
         self._stopping = threading.Event()
@@ -87,6 +90,7 @@ class Syncer:
         if saved is not None and (may_extend or not self.has_ended):
             check_resharding(config, run_directory, saved, history)
             check_capacity(saved.run_spec.layout, config, COORDINATOR, None)
+            check_custom_parts(saved.run_spec.layout, config)
         self.mirror = Mirror(config, run_directory)
         # A syncer that was stopped after its final checkpoint would otherwise only finish the old length again.
         is_longer = saved is not None and (config.total_steps or 0) > (saved.run_spec.config.total_steps or 0)
@@ -347,6 +351,7 @@ class Syncer:
             return  # the caller rejects the learner for this error
         try:
             check_capacity(layout, self.config, COORDINATOR, self._directory.path)
+            check_custom_parts(layout, self.config)
         except ConfigError as error:
             self._reject(learner_id, str(error))
             raise

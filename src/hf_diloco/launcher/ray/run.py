@@ -90,7 +90,9 @@ class RayRun(Supervisor):
         """Start a syncer shard, which stores its files on its own node under the same path as the run directory."""
 
         def start(agent: Any, _node_rank: int, node: Endpoint) -> Any:
-            arguments = shard_arguments(dial_address(address, self._host), index, self.directory.path, node[0])
+            arguments = shard_arguments(
+                dial_address(address, self._host), index, self.directory.path, node[0], **self._factories
+            )
             return agent.start_shard.remote([*CLI, *arguments], self._common())
 
         name = f"Syncer shard {index}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed, renamed_arguments
+from hf_diloco.algorithm import recipe
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.arrival import rebased
 from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size
@@ -17,6 +19,7 @@ from hf_diloco.algorithm.divergence import average_in_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.algorithm.weighting import token_weight, update_weight
+from hf_diloco.core.factories import is_factory_name
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
@@ -27,6 +30,9 @@ from hf_diloco.storage.global_model.differences import RecentDifferences
 from hf_diloco.storage.global_model.gate import FragmentGate
 from hf_diloco.storage.global_model.published import PublishedTensors
 
+logger = logging.getLogger(__name__)
+
+_KERNEL_TOLERANCE = 1e-3  # relative; rounding alone stays far below it
 _NO_CHANGE = torch.empty(0, dtype=torch.uint8)
 _WARM_UP_SHAPES = {"wide": (32, 64), "tall": (64, 32)}  # each orientation has its own kernels
 
@@ -88,7 +94,7 @@ class GlobalState:
         self._previous: list[Tensor | None] = [None] * len(sizes)  # previous published value, for `overwrite`
         self.differences = [RecentDifferences(size) for size in sizes]
         self._outer = [
-            OuterOptimizer.for_fragment(value, fragment, layout, config)
+            recipe.new_outer_optimizer(value, fragment, layout, config)
             for value, fragment in zip(self.values, layout.fragments, strict=True)
         ]
 
@@ -98,19 +104,38 @@ class GlobalState:
         return arithmetic_for("syncer", max(fragment.num_parameters for fragment in self.layout.fragments))
 
     def compile_kernels(self) -> None:
-        """Compile the kernels that this run needs, if any, by merging a tiny model. Does not change this state."""
+        """Compile the kernels that this run needs, if any, by merging a tiny model.
+
+        The kernels are copies of the code in ``algorithm/``, and would bypass an edit of it. If their result differs,
+        this state stops using them.
+        """
         if self.arithmetic.name == Arithmetic.name:
             return
-        sample = GlobalState(FragmentLayout.build(_WARM_UP_SHAPES, 1), self._config)
-        sample.arithmetic = self.arithmetic
+        found = self._merge_sample(self.arithmetic)
+        expected = self._merge_sample(Arithmetic())
+        if not (found - expected).norm() <= _KERNEL_TOLERANCE * expected.norm():
+            logger.warning(
+                "The compiled kernels disagree with hf_diloco.algorithm, so merges use PyTorch and take several times "
+                "longer. This is expected if you have edited that package."
+            )
+            self.arithmetic = Arithmetic()
+
+    def _merge_sample(self, arithmetic: Arithmetic) -> Tensor:
+        """Return the parameters of a tiny model after two merges with the built-in parts of this run."""
+        rule = "average" if is_factory_name(self._config.merge) else self._config.merge
+        config = replace(self._config, merge=rule, outer_optimizer=None)
+        sample = GlobalState(FragmentLayout.build(_WARM_UP_SHAPES, 1), config)
+        sample.arithmetic = arithmetic
         size = sample.num_owned_parameters
-        wire_format = self._config.wire_format
-        update = Encoded(encode(torch.ones(size), wire_format), wire_format, size)
-        updates = dict.fromkeys(range(min(self._config.expected_learners, 3)), "")
-        accumulator = sample.new_accumulator(0)
-        for _ in updates:
-            accumulator.add(update, 1.0, in_place=True)
-        sample.merge(0, accumulator.result(), Version(1, 1), updates)
+        generator = torch.Generator().manual_seed(0)
+        updates = dict.fromkeys(range(3), "")
+        for outer_step in (1, 2):
+            accumulator = sample.new_accumulator(0)
+            for learner_id in updates:
+                data = encode(torch.randn(size, generator=generator), config.wire_format)
+                accumulator.add(Encoded(data, config.wire_format, size), 1.0 + learner_id, in_place=True)
+            sample.merge(0, accumulator.result(), Version(1, outer_step), updates)
+        return sample.values[0]
 
     def configure(self, fragment_index: int, config: SyncerConfig) -> None:
         """Merge one fragment with ``config`` from now on, and reset the momentum of its outer optimizer.
@@ -119,7 +144,7 @@ class GlobalState:
         """
         self._configs[fragment_index] = config
         value, fragment = self.values[fragment_index], self.layout.fragments[fragment_index]
-        self._outer[fragment_index] = OuterOptimizer.for_fragment(value, fragment, self.layout, config)
+        self._outer[fragment_index] = recipe.new_outer_optimizer(value, fragment, self.layout, config)
 
     def set_initial(self, fragment_index: int, value: Tensor) -> None:
         """Set the initial parameters of a fragment."""
@@ -154,7 +179,7 @@ class GlobalState:
         self, fragment_index: int, buffer: Tensor | None = None, *, is_diverged: bool = False
     ) -> MergeAccumulator:
         rule = "average" if is_diverged else self._configs[fragment_index].merge
-        return self.arithmetic.new_accumulator(self.layout.fragments[fragment_index], rule, buffer)
+        return recipe.new_accumulator(self.arithmetic, self.layout.fragments[fragment_index], rule, buffer)
 
     def weight(self, update: Update) -> float:
         """Return the weight of an update within its round."""

@@ -37,7 +37,8 @@ def run_facts(
         **{f"dataset {number}" if len(coverage) > 1 else "data": str(one) for number, one in enumerate(coverage, 1)},
         "merges": f"{num_merges:,}{mean}",
         "fragments": f"{config.num_fragments}, each synchronized every {config.sync_every} steps{early}",
-        "outer optimizer": f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}{boost}",
+        "outer optimizer": config.outer_optimizer
+        or f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}{boost}",
         "merge rule": {"rda": "radial-directional average"}.get(config.merge, config.merge),
         "on arrival": config.on_arrival,
         "wire format": config.wire_format,

@@ -24,6 +24,8 @@ _FP32_BYTES = 4
 
 def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:
     """Return the checkpoint size in bytes per parameter: two fp32 copies, plus the outer momentum if it is used."""
+    if config.outer_optimizer:
+        return 16  # assume two state tensors, as in Adam
     has_momentum = config.expected_learners > 1 if config.outer_momentum is None else config.outer_momentum > 0
     return 12 if has_momentum else 8
 

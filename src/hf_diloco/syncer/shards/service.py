@@ -15,7 +15,8 @@ from functools import partial
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.factories import require_registered
+from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
@@ -232,6 +233,7 @@ class ShardService:
 
     def _on_assign(self, assign: sm.Assign) -> None:
         run_spec = RunSpec.from_dict(assign.terms)
+        require_registered(config_to_dict(run_spec.config))
         directory = self._storage.directory.path
         checkpoint = self._storage.find(assign)
         if checkpoint is None and assign.seed is None:
