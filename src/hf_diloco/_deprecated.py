@@ -226,6 +226,8 @@ MOVED_NAMES = {
     "core.own_fragment.OwnFragment": "protocol.learner.local_fragment.LocalFragment",
     "core.own_fragment.Settled": "protocol.learner.local_fragment.AppliedVersion",
     "core.own_fragment.Shipped": "protocol.learner.local_fragment.SentUpdate",
+    "core.settings.minimal_settings": "core.given_settings.minimal_settings",
+    "core.settings.without_fixed_waits": "core.given_settings.without_fixed_waits",
     "data.fingerprint.is_one_shot": "legacy.data.is_one_shot",
     "data.fingerprint.stream_fingerprint": "legacy.data.stream_fingerprint",
     "data.fingerprint.stream_fingerprints": "legacy.data.stream_fingerprints",

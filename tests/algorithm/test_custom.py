@@ -14,7 +14,8 @@ from hf_diloco.algorithm.recipe import check_custom_parts
 from hf_diloco.cli.factories import import_factory
 from hf_diloco.core.factories import register
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.settings import config_from_dict, config_from_stored, config_to_dict, minimal_settings
+from hf_diloco.core.given_settings import minimal_settings
+from hf_diloco.core.settings import config_from_dict, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState

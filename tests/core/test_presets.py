@@ -8,7 +8,8 @@ from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict, minimal_settings
+from hf_diloco.core.given_settings import minimal_settings
+from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory

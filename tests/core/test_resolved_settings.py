@@ -2,11 +2,14 @@
 
 import json
 import pickle
-from dataclasses import replace
+from copy import deepcopy
+from dataclasses import asdict, replace
 
 import pytest
 from stored_runs import RELEASES, unpack
+from transformers import HfArgumentParser
 
+from hf_diloco.core.given_settings import minimal_settings
 from hf_diloco.core.settings import (
     ACCEPT_AUTO,
     MAY_CHANGE,
@@ -17,7 +20,6 @@ from hf_diloco.core.settings import (
     config_from_stored,
     config_to_dict,
     copy_settings,
-    minimal_settings,
 )
 from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
@@ -64,6 +66,7 @@ def test_explicit_default_value_is_fixed_in_every_copy(name, value):
             config_from_stored(json.loads(json.dumps(config_to_dict(config)))),
             config_from_dict(minimal_settings(config)),
             replace(pickle.loads(pickle.dumps(config))),
+            replace(deepcopy(config)),
             copy_settings(fixed, config, [name]),
             copy_settings(DEFAULT, config, [name]),
         ]
@@ -76,6 +79,15 @@ def test_presets_copies_and_resumes_can_fix_a_setting(name, resume):
     given = {name: ADAPTED[name]}
     configs = [replace(DEFAULT, **given), resume(DEFAULT, **given), *(SyncerConfig(preset=one) for one in PRESETS)]
     assert not any(config.is_automatic(name) for config in configs)
+
+
+def test_argument_parser_leaves_omitted_settings_automatic():
+    assert HfArgumentParser(SyncerConfig).parse_args_into_dataclasses([], look_for_args_file=False) == (DEFAULT,)
+
+
+def test_passing_every_field_keeps_the_algorithm_and_fixes_the_wire_format():
+    copy = SyncerConfig(**asdict(DEFAULT))
+    assert copy == SyncerConfig(wire_format="bf16", expected_learners=1)
 
 
 @pytest.mark.parametrize("release", RELEASES)

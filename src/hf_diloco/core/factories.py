@@ -42,7 +42,7 @@ def with_named_factories(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     named = dict(settings)
     for setting in FACTORY_SETTINGS:
-        factory: Any = settings.get(setting)
+        factory = settings.get(setting, "")
         if not callable(factory):
             continue
         module = getattr(factory, "__module__", "")

@@ -8,10 +8,11 @@ import math
 import typing
 from collections.abc import Iterable, Mapping
 from dataclasses import InitVar, dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.factories import is_factory_name, with_named_factories
 from hf_diloco.errors import ConfigError, Setting
 
@@ -287,8 +288,8 @@ class SyncerConfig:
     def _validate_custom_optimizer(self) -> None:
         require(self, "outer_optimizer", is_factory_name(self.outer_optimizer), "of the form module:function")
         is_ignored = {
-            "outer_lr": "outer_lr" not in _filled(self),
-            "outer_momentum": "outer_momentum" not in _filled(self),
+            "outer_lr": "outer_lr" not in filled_settings(self),
+            "outer_momentum": "outer_momentum" not in filled_settings(self),
             "outer_boost": self.outer_boost > 0,
             "merge": self.merge not in ("rda", "rda-per-tensor", "average") and not is_factory_name(self.merge),
         }
@@ -317,7 +318,7 @@ class SyncerConfig:
         if name not in _AUTOMATIC_SINCE_0_6:
             return isinstance(getattr(self, name), DefaultNumber)
         is_preset = name in PRESETS.get(self.preset or "", ())
-        return name in _filled(self) and not is_preset and getattr(self, name) == DEFAULTS[name]
+        return name in filled_settings(self) and not is_preset and getattr(self, name) == DEFAULTS[name]
 
     @property
     def merges_early(self) -> bool:
@@ -393,7 +394,8 @@ def _plain(name: str, value: Any) -> Any:
     return value
 
 
-def _filled(config: SyncerConfig) -> dict[str, Any]:
+def filled_settings(config: SyncerConfig) -> dict[str, Any]:
+    """Return the settings that a default, the preset or another setting supplied. Constant defaults are left out."""
     origin: _Origin = vars(config)["_origin"]
     return origin.filled
 
@@ -441,7 +443,7 @@ def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings as stored in the run's ``config.json``, with ``None`` for adaptive defaults."""
     settings = dataclasses.asdict(config)
     values = {name: None if isinstance(value, DefaultNumber) else value for name, value in settings.items()}
-    return {**values, NOT_GIVEN: sorted(_filled(config))}
+    return {**values, NOT_GIVEN: sorted(filled_settings(config))}
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
@@ -467,66 +469,10 @@ def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
 def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[str]) -> SyncerConfig:
     """Return ``config`` with the named settings of ``source``. Those that are automatic there remain so."""
     changed = {name: getattr(source, name) for name in names}
-    filled = {name: value for name, value in _filled(config).items() if name not in changed}
-    filled |= {name: value for name, value in _filled(source).items() if name in changed}
+    filled = {name: value for name, value in filled_settings(config).items() if name not in changed}
+    filled |= {name: value for name, value in filled_settings(source).items() if name in changed}
     return dataclasses.replace(config, **changed, _origin=_Origin(config.preset, config.outer_optimizer, filled))
 
 
-def changed_on_resume(config: SyncerConfig, changes: Mapping[str, Any]) -> SyncerConfig:
-    """Return the settings of a run that is resumed with ``changes``, which must all be in ``MAY_CHANGE``.
-
-    A new value changes only its own setting. "auto" restores the preset's value or the default. If that leaves the
-    outer optimizer at its defaults, the settings that configuring it had implied are restored too.
-    """
-    defaults = SyncerConfig(preset=config.preset, outer_optimizer=config.outer_optimizer)
-    explicit = without_auto(changes)
-    restored = changes.keys() - explicit.keys()
-    values = config_to_dict(copy_settings(config, defaults, restored))
-    values[NOT_GIVEN] = [name for name in values[NOT_GIVEN] if name not in explicit]
-    resumed = config_from_dict(values | explicit)
-    has_default_optimizer = all(getattr(resumed, name) == getattr(defaults, name) for name in OUTER_SETTINGS)
-    if restored.isdisjoint(OUTER_SETTINGS) or not has_default_optimizer:
-        return resumed
-    implied = [name for name in implied_settings(config) if name in MAY_CHANGE and name not in explicit]
-    return copy_settings(resumed, defaults, implied)
-
-
-def implied_settings(config: SyncerConfig) -> dict[str, Any]:
-    """Return the settings that differ from their defaults only because the outer optimizer was configured."""
-    filled = _filled(config)
-    is_origin_known = any(name not in MAY_CHANGE for name in filled)  # releases up to 0.5 did not record it
-    preset = PRESETS.get(config.preset or "", {})
-    return {
-        name: value
-        for name, value in IMPLIED_BY_OUTER_SETTINGS.items()
-        if getattr(config, name) == value and name not in preset and (name in filled or not is_origin_known)
-    }
-
-
-def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Unset the waits that releases up to 0.4 stored as their defaults, so that they follow the step time."""
-    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0, "checkpoint_every_seconds": 60.0}
-    return {name: None if value == former_defaults.get(name) else value for name, value in stored.items()}
-
-
-def given_settings(config: SyncerConfig) -> dict[str, Any]:
-    """Return the settings that the user chose or, for a run of a release up to 0.5, those that reproduce it."""
-    if not _filled(config):
-        return minimal_settings(config)
-    return {name: getattr(config, name) for name in DEFAULTS if name not in _filled(config)}
-
-
-def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
-    """Return the settings needed to reproduce a configuration, omitting defaults and preset values.
-
-    A resumed run reads the omitted values from its run directory, so it keeps the defaults that it started with.
-    """
-    values = config_to_dict(config)
-    del values[NOT_GIVEN]
-    given: dict[str, Any] = {"preset": config.preset} if config.preset else {}
-    for _ in range(2):  # the first pass may add an outer optimizer setting, which changes other defaults
-        implied = config_to_dict(config_from_dict(given))
-        given |= {name: value for name, value in values.items() if value != implied[name]}
-    reproduced = config_from_dict(given)
-    fixed = [name for name in DEFAULTS if reproduced.is_automatic(name) and not config.is_automatic(name)]
-    return given | {name: values[name] for name in fixed}
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

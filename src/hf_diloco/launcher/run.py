@@ -12,7 +12,8 @@ from typing import Any
 
 from hf_diloco.config import DiLoCoPlugin, choose_transport
 from hf_diloco.core.factories import factory_names, with_named_factories
-from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, minimal_settings, without_auto
+from hf_diloco.core.given_settings import minimal_settings
+from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, without_auto
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.launcher.backend import Backend, LaunchPlan
 from hf_diloco.launcher.commands import training_command

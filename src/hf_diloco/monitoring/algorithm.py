@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig, given_settings, implied_settings
+from hf_diloco.core.given_settings import given_settings, implied_settings
+from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig
 
 
 def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> None:

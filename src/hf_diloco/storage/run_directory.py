@@ -22,16 +22,8 @@ import msgspec
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import read_secret_file
-from hf_diloco.core.settings import (
-    MAY_CHANGE,
-    SyncerConfig,
-    changed_on_resume,
-    config_from_dict,
-    config_from_stored,
-    config_to_dict,
-    given_settings,
-    without_fixed_waits,
-)
+from hf_diloco.core.given_settings import changed_on_resume, given_settings, without_fixed_waits
+from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
