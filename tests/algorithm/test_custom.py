@@ -5,7 +5,9 @@ from dataclasses import replace
 
 import pytest
 import torch
+from children import DEADLINE_SECONDS
 from safetensors.torch import load, save
+from whole.in_process_world import World
 
 from hf_diloco import Run, SyncerConfig
 from hf_diloco.algorithm.codec import Encoded, encode, slabs
@@ -16,7 +18,7 @@ from hf_diloco.core.factories import register
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.given_settings import minimal_settings
 from hf_diloco.core.settings import config_from_dict, config_from_stored, config_to_dict
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.run_directory import RunDirectory
@@ -165,6 +167,17 @@ def test_wrong_function_is_refused(setting, function, message):
 def test_unusable_settings_are_refused(given, message):
     with pytest.raises(ConfigError, match=message):
         Run(__file__, num_learners=2, config={"outer_optimizer": torch.optim.Adam, **given})
+
+
+def test_wrong_optimizer_stops_the_run_before_training(tmp_path):
+    world = World(tmp_path, outer_optimizer=torch.optim.LBFGS)
+    learner = world.learner(0)
+    with pytest.raises(DiLoCoError, match=r"LBFGS.*closure"):
+        learner.join()
+    learner.close()
+    world.syncer_thread.join(DEADLINE_SECONDS)
+    assert [type(error) for error in world.failures] == [ConfigError]
+    assert config_from_dict(world.directory.settings_of_run({})) == SyncerConfig()
 
 
 @pytest.mark.parametrize("preset", [None, "paper"])

@@ -42,7 +42,7 @@ def with_named_factories(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     named = dict(settings)
     for setting in FACTORY_SETTINGS:
-        factory = settings.get(setting, "")
+        factory = settings.get(setting)
         if not callable(factory):
             continue
         module = getattr(factory, "__module__", "")
@@ -53,7 +53,7 @@ def with_named_factories(settings: Mapping[str, Any]) -> dict[str, Any]:
                 " cannot be found by name. Define it with `def` at the top level of a module.",
             )
         named[setting] = f"{module}:{name}"
-        register(named[setting], factory)
+        register(named[setting], settings[setting])
     return named
 
 

@@ -22,6 +22,7 @@ import msgspec
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import read_secret_file
+from hf_diloco.core.factories import factory_names
 from hf_diloco.core.given_settings import changed_on_resume, given_settings, without_fixed_waits
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
@@ -264,6 +265,8 @@ class RunDirectory:
         settings = config_to_dict(config)
         if resolved is None:  # nothing was trained, so all settings are resolved again
             earlier = given_settings(config)
+            for name in factory_names(earlier):  # so that omitting a function that was refused removes it
+                del earlier[name]
             return config_to_dict(config_from_dict({**earlier, **given}))
         for name, value in resolved.items():
             if settings[name] is None:
