@@ -94,6 +94,11 @@ class DiLoCoPlugin:
     epochs: float | None = _setting(None, "Length of the run in epochs. Overrides the length that the script sets.")
     num_epochs: float | None = _setting(None, "Number of epochs that an Accelerate loop trains.")
     total_steps: int | None = _setting(None, "Number of optimizer steps that an Accelerate loop trains.")
+    warmup_keeps: str = _setting(
+        "share",
+        "What the warm-up and final decay of an Accelerate loop keep when learners share epochs or tokens: share (of "
+        "the run) or steps (their number).",
+    )
 
     def __post_init__(self) -> None:
         for name, annotation in annotations_of(self).items():
@@ -109,6 +114,7 @@ class DiLoCoPlugin:
         for name in ("epochs", "num_epochs", "total_steps", "shutdown_seconds"):
             value = getattr(self, name)
             require(self, name, value is None or 0 < value < math.inf, "a finite number above 0")
+        require(self, "warmup_keeps", self.warmup_keeps in ("share", "steps"), "share or steps")
         if self.num_epochs and self.total_steps:
             epochs, steps = Setting("num_epochs", self.num_epochs), Setting("total_steps", self.total_steps)
             raise ConfigError("Both ", epochs, " and ", steps, " are set. Use one.")

@@ -20,7 +20,8 @@ from test_attached_loop import (
 )
 from transformers import get_scheduler, get_wsd_schedule
 
-from hf_diloco.integrations.loop import attached, schedule
+from hf_diloco import DiLoCoPlugin
+from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.schedule import fixed_phases
 
 __all__ = ["accelerator"]
@@ -127,26 +128,17 @@ def test_best_checkpoint_is_loaded_after_early_stopping(run, accelerator, tmp_pa
     torch.testing.assert_close(script.model.state_dict(), best, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(
-    ("source", "warmup", "decay", "is_prepared", "expected"),
-    [
-        ("40 * accelerator.num_processes", 40, 0, True, (40, 0)),
-        ("args.lr_warmup_steps * accelerator.num_processes", 500, 0, True, (500, 0)),
-        ("accelerator.num_processes * args.decay_steps", 500, 300, True, (0, 300)),
-        ("warmup * accelerator.num_processes", 123, 0, True, (0, 0)),  # 1 % of the run
-        ("steps * accelerator.num_processes", 500, 0, True, (0, 0)),  # shrinks under DDP too
-        ("", 500, 300, False, (500, 300)),
-        ("", 1234, 2469, False, (0, 0)),  # 10 % and 20 %
-    ],
-)
-def test_phases_that_keep_their_steps(accelerator, monkeypatch, source, warmup, decay, is_prepared, expected):
-    monkeypatch.setattr(schedule, "running_source", lambda: source)
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize(("warmup", "decay"), [(40, 0), (1234, 2469)])
+def test_phases_keep_their_steps_only_on_request(accelerator, warmup, decay, is_prepared):
     accelerator = accelerator()
     optimizer = torch.optim.SGD([torch.ones(1)])
     scheduler = get_scheduler("linear", optimizer, warmup, 12_345)
     if decay:
         scheduler = get_wsd_schedule(optimizer, warmup, decay, 12_345)
-    assert fixed_phases(accelerator, accelerator.prepare(scheduler) if is_prepared else scheduler) == expected
+    scheduler = accelerator.prepare(scheduler) if is_prepared else scheduler
+    assert fixed_phases(scheduler, DiLoCoPlugin()) == (0, 0)
+    assert fixed_phases(scheduler, DiLoCoPlugin(warmup_keeps="steps")) == (warmup, decay)
 
 
 def test_each_learner_has_its_own_tracker_run(run, accelerator, tmp_path, monkeypatch):

@@ -117,7 +117,7 @@ class DiLoCo:
         # A loop that shards its data and counts steps may track its own data position, which cannot be overridden.
         manages_data = num_shards_of(plugin) is not None and length.num_epochs is None and distribute_data is None
         with private_names():
-            phases = fixed_phases(accelerator, scheduler)
+            phases = fixed_phases(scheduler, plugin)
         self._setup = LoopSetup(
             accelerator=accelerator,
             plugin=plugin,

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import gc
-import re
 from typing import Any
 
 from accelerate import Accelerator
 from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
 
-from hf_diloco.integrations.shared.lookahead import running_source
+from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.integrations.shared.schedules import (
     ScheduleFollower,
@@ -18,8 +17,6 @@ from hf_diloco.integrations.shared.schedules import (
     num_steps,
     unwrap,
 )
-
-_FACTOR_OF_RANKS = re.compile(r"(\w+)\s*\*\s*[\w.]*num_processes|num_processes\s*\*\s*([\w.]+)")
 
 
 def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
@@ -38,27 +35,17 @@ def position_of(schedulers: list[Any]) -> int:
     return max(((num_steps(one) or 0) // unwrap(one)[1] for one in schedulers), default=0)
 
 
-def fixed_phases(accelerator: Accelerator, scheduler: Any) -> tuple[int, int]:
-    """Return the optimizer steps of the warm-up and of the final decay. A phase that is a share of the run has 0."""
+def fixed_phases(scheduler: Any, plugin: DiLoCoPlugin) -> tuple[int, int]:
+    """Return the optimizer steps of the warm-up and of the final decay, or zeros if they are shares of the run.
+
+    A scheduler does not show whether its warm-up came from a ratio. A share is the safer default: if a warm-up of 10 %
+    kept its steps, it would take 80 % of a run by eight learners.
+    """
+    if plugin.warmup_keeps == "share":
+        return 0, 0
+    steps_per_update = unwrap(scheduler)[1]
     warmup = declared_steps(scheduler, "num_warmup_steps")
-    decay = final_decay_steps(scheduler)
-    total = (
-        declared_steps(scheduler, "num_training_steps")
-        or warmup + declared_steps(scheduler, "num_stable_steps") + decay
-    )
-    is_prepared = any(scheduler is one for one in accelerator._schedulers)
-    factors = {left or right for left, right in _FACTOR_OF_RANKS.findall(running_source())}
-
-    def fixed(steps: int, word: str) -> int:
-        # DDP steps a prepared scheduler once per rank, so only a phase that is multiplied by their number is fixed.
-        is_multiplied = any(word in factor.lower() for factor in factors)
-        percentages = range(1, 11 if is_prepared else 100)
-        is_share = any(abs(steps - total * percent / 100) < 1 for percent in percentages)
-        is_literal = str(steps // accelerator.num_processes) in factors
-        is_fixed = is_literal or ((is_multiplied or not is_prepared) and not is_share)
-        return steps // unwrap(scheduler)[1] if is_fixed else 0
-
-    return fixed(warmup, "warm"), fixed(decay, "decay")
+    return warmup // steps_per_update, final_decay_steps(scheduler) // steps_per_update
 
 
 class LoopSchedule:

@@ -86,7 +86,7 @@ class AttachedTraining:
             dataloader=dataloader,
             length=scheduled if given == Length() else given,
             distributes=wants_distribution(distribute_data),
-            phases=fixed_phases(accelerator, next(iter(schedulers), None)),
+            phases=fixed_phases(next(iter(schedulers), None), plugin),
             **options,
         )
         position = position_of(schedulers)
