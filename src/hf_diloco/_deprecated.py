@@ -345,6 +345,17 @@ def renamed(**new_names: str) -> Callable[[_Class], _Class]:
     return decorate
 
 
+def moved_method(old: str, new: str) -> Callable[..., Any]:
+    """Return a stand-in for the method ``old``, which has become the function ``new`` of a higher layer."""
+    module, _, name = new.rpartition(".")
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        _warn(old, _PREFIX + new)
+        return getattr(importlib.import_module(_PREFIX + module), name)(*args, **kwargs)
+
+    return call
+
+
 def renamed_arguments(**new_names: str) -> Callable[[_Function], _Function]:
     """Return a function decorator that keeps the former names of keyword arguments working."""
 

@@ -192,8 +192,6 @@ def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
     ("change", "reason"),
     [
         ({"dataset": "new", "epoch_size": 7}, "changed from (9 examples, fingerprint data) to (7 examples"),
-        ({"num_epochs": 3}, "3 epochs, but the run trains 2"),
-        ({"num_epochs": None}, "sets a number of steps"),
         ({"order": "by_length"}, "same sampler"),
     ],
 )

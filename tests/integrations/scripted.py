@@ -5,6 +5,7 @@ import contextlib
 import torch
 
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.schedule import Schedule
 
 
 class ScriptedLearner:
@@ -17,6 +18,8 @@ class ScriptedLearner:
     finishes = True
     join_error = None
     uploads = True
+    total_tokens = None
+    schedule = Schedule()
     has_peers = False
     has_failed = False
     is_suspended = False
@@ -46,6 +49,7 @@ class ScriptedLearner:
         ranks,
         data,
         bookmark,
+        training,
     ):
         self.learner_id = plugin.learner_id
         self.optimizer = optimizer

@@ -7,11 +7,15 @@ from pathlib import Path
 
 import pytest
 import torch
+from children import wait_until
 from test_distributed_data import batches, connection, coverage, learner, reads, stream, table
+from trainers import adapter
+from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.results import RECORD
+from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -79,3 +83,24 @@ def test_finished_run_stays_finished_if_length_is_unchanged(run):
     assert not reads(trainer)
     assert "To train more than its 2 epochs" in again.lines("warning")[-1]["text"]
     torch.testing.assert_close(trainer.model.state_dict(), first.syncer.model()[0], atol=0, rtol=0)
+
+
+class AwaitSchedule(TrainerCallback):
+    """Waits for the syncer's answer to the first step, which these steps are short enough to outrun."""
+
+    def on_step_begin(self, args, state, control, **kwargs):
+        if state.global_step == 1:
+            progress = adapter(trainer_above()).member.learner._exchange.progress
+            wait_until(lambda: progress._next_schedule or progress._hello.schedule[1], "the schedule")
+
+
+@pytest.mark.parametrize("max_steps", [10, 1000])
+def test_schedule_is_fitted_to_total_tokens(run, max_steps):
+    run = run(total_tokens=4 * 20, lr_scale=0.5)
+    trainer = learner(run, 0, table(200), max_steps=max_steps, logging_steps=1)
+    trainer.add_callback(AwaitSchedule())
+    run.train(trainer)
+    rates = [entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry]
+    assert rates[2:] == pytest.approx([5e-4 * (1 - step / 20) for step in range(2, 20)], abs=5e-4 / max_steps)
+    status = run.syncer.status()
+    assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])

@@ -9,7 +9,9 @@ import torch
 from torch import nn
 from transformers import Adafactor
 
+from hf_diloco.learner.step_scaling import StepScaling
 from hf_diloco.learner.warm_up import MOST_STEPS, has_optimizer_state, warm_up, warm_up_steps
+from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
 
@@ -94,3 +96,16 @@ def test_warm_up_length_depends_on_beta2(beta2: float, steps: int) -> None:
     if beta2 < 1:
         assert warm_up_steps(torch.optim.AdamW([parameter], betas=(0.9, beta2))) == steps
     assert warm_up_steps(torch.optim.RMSprop([parameter])) == MOST_STEPS
+
+
+def test_warm_up_combines_with_the_rate_factor_of_the_run():
+    weight = torch.zeros(1, requires_grad=True)
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], lr=1.0)
+    scaling = StepScaling(optimizer)
+    scaling.begin(1.0)
+    scaling.schedule = Schedule(rate_factor=0.5)
+    num_steps = warm_up(optimizer)
+    optimizer.step()
+    assert weight.item() == pytest.approx(-0.5 / num_steps)
+    assert (optimizer.param_groups[0]["lr"], scaling.learning_rate) == (1.0, 0.5)

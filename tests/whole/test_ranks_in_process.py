@@ -50,9 +50,9 @@ def test_multi_rank_and_single_rank_learners_train_together(tmp_path: Path, wire
 
 
 def test_multi_rank_learner_loses_nothing_when_the_syncer_or_its_link_fails(tmp_path: Path) -> None:
-    world = KillableWorld(tmp_path, seed=0, expected_learners=2, num_fragments=3, sync_every=4, finish_wait_seconds=0.0)
-    ranked = RankedLearner(world, 0, steps=ENDLESS).start()
+    world = KillableWorld(tmp_path, seed=0, expected_learners=2, num_fragments=3, sync_every=4)
     enough = threading.Event()
+    ranked = RankedLearner(world, 0, steps=ENDLESS, until=enough).start()
     world.start_learner(1, steps=ENDLESS, until=enough)
 
     def wait_until_merged() -> None:

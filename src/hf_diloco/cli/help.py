@@ -21,8 +21,8 @@ COMMON_OPTIONS = {
         "listen", "preset", "eval_every", "mirror",
     ),
     "syncer": (
-        "run_dir", "listen", "advertise", "expected_learners", "total_steps", "preset", "eval_every", "mirror",
-        "report_to",
+        "run_dir", "listen", "advertise", "expected_learners", "total_steps", "total_tokens", "preset", "eval_every",
+        "mirror", "report_to",
     ),
     "chaos": (
         "num_learners", "minutes", "every_seconds", "kinds", "seed", "compare", "step_seconds", "accelerate_config",

@@ -38,6 +38,8 @@ _PANELS = {
         "expected_learners",
         "start_timeout_seconds",
         "total_steps",
+        "total_tokens",
+        "lr_scale",
         "num_shards",
         "finish_wait_seconds",
         "linger_seconds",

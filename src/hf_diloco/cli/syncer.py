@@ -28,7 +28,9 @@ from hf_diloco.cli.options import (
 from hf_diloco.config import split_address
 from hf_diloco.core.factories import factory_names
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.launcher.epochs import store_epochs
 from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
+from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.outcome import RunResult, caveats, interrupted_learners, progress_lines
 from hf_diloco.links.port.starting import StartingPort
 from hf_diloco.monitoring.algorithm import announce_algorithm
@@ -64,6 +66,14 @@ def syncer(
     print_log: Annotated[
         bool, typer.Option("--print-log", help="Print the log instead of writing it to DIR/logs/syncer.log.")
     ] = False,
+    run_epochs: Annotated[  # not `epochs`, which a config file sets for the learners
+        float | None,
+        job_option(
+            "epochs",
+            "--epochs",
+            help="Set or change the run's epochs. Learners need the same number, as in the printed command.",
+        ),
+    ] = None,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
@@ -74,6 +84,7 @@ def syncer(
     --mirror, the command also resumes the run on another host.
     """
     host, port = parse_listen(listen)
+    JobOptions(epochs=run_epochs)  # validates it
     if advertise:
         advertised_address(advertise, port)
     directory = RunDirectory(run_dir)
@@ -114,6 +125,7 @@ def syncer(
                 go_back_to,
                 extend,
                 skip_data,
+                epochs=run_epochs,
                 on_loaded=while_loading.close,
             )
     if not finished:
@@ -133,6 +145,7 @@ def _serve(
     extend: bool = False,
     skip_data: bool = False,
     *,
+    epochs: float | None,
     on_loaded: Callable[[], None],
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
@@ -143,11 +156,15 @@ def _serve(
     links = NetworkSyncerLinks(
         host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
     )
-    service = Syncer(config, links, directory, go_back_to=go_back_to, may_extend=extend, skip_data=skip_data)
+    service = Syncer(
+        config, links, directory, go_back_to=go_back_to, may_extend=extend, skip_data=skip_data, epochs=epochs
+    )
+    if epochs is not None:
+        store_epochs(directory, str(epochs))
     on_loaded()
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
-        display.message("To train it further, pass --extend and start learners with more epochs or steps.")
+        display.message("To train it further, pass --extend and raise its epochs, steps or tokens.")
         if warning := service.mirror.finish(is_finished=True):  # in case the last upload failed
             display.message(warning, style="yellow")
         if status := directory.load_status():

@@ -27,6 +27,7 @@ MAY_CHANGE = (
     "max_quarantined", "max_skipped_fraction",
     "syncer_shards", "rollback_window_seconds", "mirror", "mirror_every_seconds",
     "sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost", "total_steps",
+    "total_tokens", "lr_scale",
 )  # fmt: skip
 
 
@@ -223,8 +224,19 @@ class SyncerConfig:
     )
     weight_decay_exponent: float = _setting(
         _DefaultRate(0.5),
-        "Divide the weight decay of AdamW by expected_learners to this power. With 0.5, it regularizes about as much "
-        "as in data-parallel training on the combined batch. If outer_lr or outer_momentum is given, the default is 0.",
+        "Divide the weight decay of AdamW by the number of working learners, or by expected_learners if that is given, "
+        "to this power. With 0.5, it regularizes about as much as in data-parallel training on the combined batch. "
+        "If outer_lr or outer_momentum is given, the default is 0.",
+    )
+    total_tokens: int | None = _setting(
+        None,
+        "End the run when all learners together have trained this many tokens, not counting lost work. The script's "
+        "learning rate schedule is stretched or compressed to fit. Default: the length is set in steps or epochs.",
+    )
+    lr_scale: float = _setting(
+        1.0,
+        "Multiply the learning rate of every learner by this factor, for example by 0.5 when resuming after a loss "
+        "spike. It replaces the factor of an earlier resume.",
     )
     outer_optimizer: str | None = _setting(
         None,
@@ -253,6 +265,7 @@ class SyncerConfig:
         for name in ("link_timeout_seconds", "checkpoint_every_seconds", "mirror_every_seconds"):
             require(self, name, getattr(self, name) > 0, "above 0")
         require(self, "grace_fraction", 0 <= self.grace_fraction <= 1, "between 0 and 1")
+        require(self, "lr_scale", 0 < self.lr_scale < math.inf, "above 0, and finite")
         require(self, "outer_lr", 0 < self.outer_lr < math.inf, "above 0, and finite")
         require(self, "outer_momentum", 0 <= (self.outer_momentum or 0) < 1, "at least 0 and below 1")
         require(self, "outer_boost", 0 <= self.outer_boost < math.inf, "at least 0, and finite")
@@ -327,7 +340,7 @@ class SyncerConfig:
 
     @property
     def weight_decay_factor(self) -> float:
-        """The factor by which learners multiply their weight decay."""
+        """The factor by which learners multiply their weight decay if ``expected_learners`` of them work."""
         return math.pow(self.expected_learners, -self.weight_decay_exponent)
 
     @classmethod

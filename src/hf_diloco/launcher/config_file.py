@@ -110,6 +110,7 @@ def resolve_defaults(paths: Sequence[Path], environment: Mapping[str, str]) -> d
     defaults = job_defaults(paths)
     if environment.get(_variable("epochs")):
         defaults.pop("total_steps", None)
+        defaults.pop("total_tokens", None)
     # Each process reads these variables itself, so one that is set only for the learners does not affect the syncer.
     for name in ("transport", "token_file"):
         if environment.get(_variable(name)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 
 _FILE = "epochs"
@@ -19,7 +20,7 @@ def store_epochs(directory: RunDirectory, epochs: str) -> None:
     if not epochs:
         path.unlink(missing_ok=True)
     elif epochs != stored_epochs(directory):
-        path.write_text(epochs, encoding="utf-8")
+        write_whole(path, epochs)
 
 
 def epochs_option(directory: RunDirectory) -> list[str]:

@@ -84,7 +84,7 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     has_ended_early = status.outer_step < (status.total_steps or 0)
     if has_ended_early:
         lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
-    if interrupted and not has_ended_early:
+    if interrupted and not has_ended_early and not status.total_tokens:
         lines.append(
             f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned. To make up "
             "for them, extend it."

@@ -106,9 +106,10 @@ class Run:
         environment = {name: str(value) for name, value in (env or {}).items()}
         defaults = resolve_defaults(config_files, os.environ | environment)
         settings = _explicit_settings(config)
-        # either argument overrides the run length in the config file
-        if epochs is not None or "total_steps" in settings:
-            defaults = {name: value for name, value in defaults.items() if name not in ("epochs", "total_steps")}
+        # an argument overrides the run length in the config file
+        lengths = {"epochs", "total_steps", "total_tokens"}
+        if epochs is not None or lengths & settings.keys():
+            defaults = {name: value for name, value in defaults.items() if name not in lengths}
         job = JobOptions.resolve(
             defaults,
             num_learners=num_learners,
@@ -150,8 +151,9 @@ class Run:
         self._settings = run_settings(defaults) | settings
         if not resume:
             self._settings = without_auto(self._settings)
-        if job.epochs is not None and "total_steps" in self._settings:
-            raise ConfigError("--epochs and --total-steps both set the length of the run. Pass only one of them.")
+        for name, flag in ("total_steps", "--total-steps"), ("total_tokens", "--total-tokens"):
+            if job.epochs is not None and name in self._settings:
+                raise ConfigError(f"--epochs and {flag} both set the length of the run. Pass only one of them.")
         self._epochs = job.epochs
         self._resume = resume
         self._syncer_options = {

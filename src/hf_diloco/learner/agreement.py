@@ -25,13 +25,16 @@ from hf_diloco.errors import DiLoCoError, OtherRankError
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
 from hf_diloco.protocol.learner.state import Operation, OperationKind
+from hf_diloco.protocol.schedule import Schedule
 
 _MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
 _WINDOW = 128  # capacity of a header
 _FIELDS = 3  # per operation: kind (0: none), fragment index, outer step
 _SCALARS = 4  # at the start of the header: control, steps, tokens, interrupted
 _HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that received its payload
-_SIZE = _SCALARS + _WINDOW + _FIELDS * _WINDOW
+_OPERATIONS = slice(_HELD.stop, _HELD.stop + _FIELDS * _WINDOW)
+_SCHEDULE = slice(_OPERATIONS.stop, _OPERATIONS.stop + len(Schedule._fields))  # the bits of its floats, or zeros
+_SIZE = _SCHEDULE.stop
 
 
 class Ranks(Protocol):
@@ -179,6 +182,8 @@ class SeveralRanks:
             assert len(plan.operations) <= _WINDOW - len(self._pending)
             rows = [(int(one.kind), one.fragment_index, one.outer_step) for one in plan.operations]
             header[_HELD.stop : _HELD.stop + _FIELDS * len(rows)] = torch.tensor(rows).view(-1)
+        if plan.schedule is not None:
+            header[_SCHEDULE] = torch.tensor(plan.schedule, dtype=torch.float64).view(torch.int64)
         self._header = header
         self._announced = plan.operations
         self._arriving = self._control.allreduce([header])
@@ -250,7 +255,9 @@ class SeveralRanks:
         self._pending += self._started
         self._started = []
         control, steps, tokens, interrupted = self._header[:_SCALARS].tolist()
-        return Plan(Control(control), [], steps, tokens, interrupted > 0)
+        values = self._header[_SCHEDULE].view(torch.float64).tolist()
+        schedule = Schedule(*values) if any(values) else None
+        return Plan(Control(control), [], steps, tokens, interrupted > 0, schedule)
 
     def _start_announced(self) -> None:
         """Wait for the latest header ``all_reduce``, then start the tensor transfers for the new operations."""
@@ -258,7 +265,7 @@ class SeveralRanks:
         self._wait(self._arriving)
         operations = self._announced
         if self.rank:
-            rows = self._header[_HELD.stop :].view(-1, _FIELDS).tolist()
+            rows = self._header[_OPERATIONS].view(-1, _FIELDS).tolist()
             operations = [Operation(OperationKind(kind), index, outer) for kind, index, outer in rows if kind]
         self._started = [self._begin(operation) for operation in operations]
 
@@ -336,3 +343,4 @@ class Plan:
     steps: int = 0  # inner steps since the last boundary, set by rank 0
     tokens: int = 0  # trained in those steps
     interrupted: bool = False  # a stop was requested
+    schedule: Schedule | None = None  # a new one, set by rank 0

@@ -38,6 +38,7 @@ from hf_diloco.protocol.learner.state import Action, LearnerState, Operation
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.saved_work import SavedWork
+from hf_diloco.protocol.schedule import Schedule
 
 logger = logging.getLogger(__name__)
 
@@ -174,14 +175,22 @@ class Exchange:
         with self._changed:
             self.progress.begin(time.monotonic())
 
-    def step(self, loss: float | None) -> None:
+    def step(self, loss: float | None, learning_rate: float | None = None) -> None:
         with self._changed:
-            self.progress.step(loss, time.monotonic())
+            self.progress.step(loss, time.monotonic(), learning_rate)
 
     def plan(self, max_operations: int, *, has_lag: bool = False) -> list[Operation]:
         """Return the operations to schedule now. Set ``has_lag`` if they will only run after the next step."""
         with self._changed:
             return self.progress.plan(max_operations, time.monotonic(), self._max_copies(has_lag))
+
+    def plan_schedule(self, num_new_steps: int) -> Schedule | None:
+        with self._changed:
+            return self.progress.plan_schedule(num_new_steps)
+
+    def record_schedule(self, schedule: Schedule) -> None:
+        with self._changed:
+            self.send(self.progress.record_schedule(schedule))
 
     def _max_copies(self, has_lag: bool) -> int | None:
         """Return the maximum number of fragments to copy from the device in this step, to limit pinned memory use."""

@@ -39,10 +39,11 @@ class Follower(Rank):
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
         """Advance by one inner step and run the operations planned by rank 0. ``loss`` and ``steps`` are ignored."""
         self.clock.step()
+        self._scaling.schedule = self.schedule.after(1)
         self._ranks.pins_payloads = self._parameters.is_on_accelerator
         control = self._boundary(Plan(tokens=tokens)).control
         self._check(control)
-        return control is not Control.STOP and self.global_step < self.total_steps
+        return control is not Control.STOP and self._has_steps_left
 
     def wait_for_data(self) -> bool:
         """Wait until rank 0 receives more data. Return False if training ends first."""

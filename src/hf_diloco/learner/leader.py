@@ -40,6 +40,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.state import Operation
 from hf_diloco.protocol.message_json import to_wire
+from hf_diloco.protocol.schedule import TrainingSpec
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +72,7 @@ class Leader(Rank):
         with_content_keys: A function that completes ``data`` for a run that knows local files by their content.
         resumed_from: The run key that the checkpoint holds.
         work_record: The result of :meth:`work_record` in the learner's last checkpoint.
+        training: The settings of the optimizer and its scheduler, which the syncer compares with those of the run.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class Leader(Rank):
         with_content_keys: Callable[[], DataSpec] | None = None,
         resumed_from: str = "",
         work_record: str = "",
+        training: TrainingSpec | None = None,
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
@@ -120,6 +123,7 @@ class Leader(Rank):
             resumed_at=resumed_at,
             run_key=resumed_from,
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
+            training=training,
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
@@ -232,7 +236,8 @@ class Leader(Rank):
         progress = self._exchange.progress
         if seen := self._overwrite_check.after_step():
             exchange.do_later(partial(self._check_overwrite, seen))
-        exchange.step(loss)
+        exchange.step(loss, self._scaling.learning_rate)
+        self._scaling.schedule = self.schedule.after(1)
         control = Control.FAILED if exchange.fatal is not None else Control.STOP if self._is_over else Control.CONTINUE
         operations = exchange.plan(self._ranks.num_free_slots, has_lag=self._ranks.size > 1)
         control = self._boundary(Plan(control, operations, steps=steps, tokens=tokens)).control
@@ -244,7 +249,7 @@ class Leader(Rank):
             exchange.check()
         self._show_notices()
         progress.counters.paused_seconds += time.monotonic() - began_at
-        return control is not Control.STOP and self.global_step < self.total_steps
+        return control is not Control.STOP and self._has_steps_left
 
     @property
     def _is_over(self) -> bool:
@@ -351,6 +356,14 @@ class Leader(Rank):
     def metrics(self) -> dict[str, float]:
         """Return the learner's metrics; see :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
         return self._exchange.metrics()
+
+    def _boundary(self, plan: Plan) -> Plan:
+        if self._welcome is not None:  # the welcome would replace it with the default
+            plan.schedule = self._exchange.plan_schedule(plan.steps)
+        agreed = super()._boundary(plan)
+        if agreed.schedule is not None:
+            self._exchange.record_schedule(agreed.schedule)
+        return agreed
 
     def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
         self._exchange.complete_boundary(agreed.steps, agreed.tokens, done)

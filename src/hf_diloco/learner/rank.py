@@ -17,8 +17,8 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.agreement import Control, Plan, Ranks
+from hf_diloco.learner.step_scaling import StepScaling
 from hf_diloco.learner.warm_up import has_optimizer_state, warm_up
-from hf_diloco.learner.weight_decay import scale_weight_decay
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.model.stash import Stash
@@ -29,6 +29,7 @@ from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataPlan
 from hf_diloco.protocol.learner.state import Operation, OperationKind
 from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.schedule import Schedule
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ class Rank(ABC):
         self._constants_digest = parameters.constants_digest()
         check_masters(parameters.trainable.values(), optimizer)
         self._optimizer = optimizer
-        self._end_decay_scaling: Callable[[], None] = lambda: None
+        self._scaling = StepScaling(optimizer)
         self._fragments: Sequence[Fragment] = ()
         self._welcome: ms.Welcome | None = None
         self._save_checked_at = 0  # global step
@@ -78,6 +79,22 @@ class Rank(ABC):
     def total_steps(self) -> int:
         """The total number of steps in the run. Before joining, this is the number that the script requested."""
         return self.clock.total_steps
+
+    @property
+    def total_tokens(self) -> int | None:
+        """The length of the run, if it is set in tokens."""
+        return self._welcome.total_tokens if self._welcome else None
+
+    @property
+    def schedule(self) -> Schedule:
+        """The run's schedule as of the current step, identical across ranks."""
+        return self._scaling.schedule
+
+    @property
+    def _has_steps_left(self) -> bool:
+        # The last step is the one that ends closest to the token budget, so that rounding does not add a step.
+        has_tokens_left = self.schedule.progress + self.schedule.progress_per_step / 2 < 1
+        return self.global_step < self.total_steps and has_tokens_left
 
     @property
     def data_plan(self) -> DataPlan | None:
@@ -172,7 +189,7 @@ class Rank(ABC):
 
     def close(self) -> None:
         """Disconnect without notifying the syncer, which treats this as a lost connection. Safe to call repeatedly."""
-        self._end_decay_scaling()
+        self._scaling.end()
         self._ranks.close()
 
     def _begin_midway(self) -> None:
@@ -201,6 +218,8 @@ class Rank(ABC):
         if self._ranks.size > 1:
             self._was_interrupted = self._was_interrupted or agreed.interrupted
         self._record_executed(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
+        if agreed.schedule is not None:
+            self._scaling.schedule = agreed.schedule
         return agreed
 
     def _flush_plan(self) -> Plan:
@@ -222,7 +241,7 @@ class Rank(ABC):
             if is_first and self._welcome.legacy_digest:
                 self._check_legacy_digest(self._welcome.legacy_digest)
             if is_first:
-                self._end_decay_scaling = scale_weight_decay(self._optimizer, self._welcome.weight_decay_factor)
+                self._scaling.begin(self._welcome.weight_decay_factor)
             self.clock.total_steps = self._welcome.total_steps
             self._ranks.expect(
                 [fragment.num_parameters for fragment in self._fragments],

@@ -15,6 +15,7 @@ from hf_diloco._deprecated import moved_attributes
 MOST_STEPS = 20  # the loss spike without a warm-up lasts about ten steps
 
 _END = "_hf_diloco_end_warm_up"  # attribute of the optimizer, so that a later warm-up can end this one
+_SCHEDULED_RATES = "_hf_diloco_scheduled_rates"  # attribute of the optimizer during a step with changed rates
 
 
 def has_optimizer_state(optimizer: Any) -> bool:
@@ -43,17 +44,13 @@ def warm_up(optimizer: Optimizer) -> int:
     """
     num_steps = warm_up_steps(optimizer)
     num_done = 0
-    rates: list[Any] = []
 
     def before() -> None:
-        rates[:] = [group["lr"] for group in optimizer.param_groups]
-        for group in optimizer.param_groups:
-            group["lr"] = group["lr"] * (num_done + 1) / num_steps
+        change_rates(optimizer, lambda rate: rate * (num_done + 1) / num_steps)
 
     def after() -> None:
         nonlocal num_done
-        for group, rate in zip(optimizer.param_groups, rates, strict=True):
-            group["lr"] = rate
+        restore_rates(optimizer)
         num_done += 1
         if num_done >= num_steps:
             end()
@@ -62,6 +59,20 @@ def warm_up(optimizer: Optimizer) -> int:
     end = around_steps(optimizer, before=before, after=after)
     setattr(optimizer, _END, end)
     return num_steps
+
+
+def change_rates(optimizer: Any, change: Callable[[Any], Any]) -> None:
+    """Change the learning rates for one step. Several hooks may do so before the first calls :func:`restore_rates`."""
+    vars(optimizer).setdefault(_SCHEDULED_RATES, [group["lr"] for group in optimizer.param_groups])
+    for group in optimizer.param_groups:
+        if group["lr"] is not None:  # Adafactor can compute its own
+            group["lr"] = change(group["lr"])
+
+
+def restore_rates(optimizer: Any) -> None:
+    """Undo all calls of :func:`change_rates`."""
+    for group, rate in zip(optimizer.param_groups, vars(optimizer).pop(_SCHEDULED_RATES, ()), strict=False):
+        group["lr"] = rate
 
 
 def around_steps(

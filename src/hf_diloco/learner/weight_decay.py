@@ -13,10 +13,11 @@ from typing import Any
 from hf_diloco.learner.warm_up import around_steps
 
 
-def scale_weight_decay(optimizer: Any, factor: float) -> Callable[[], None]:
+def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> Callable[[], None]:
     """Multiply the decoupled weight decay of an Adam-like optimizer, and return a function that ends the scaling.
 
     The decay is only scaled inside ``optimizer.step``, so checkpoints and loggers still see the script's value.
+    A ``factor`` that is a function is called at each step.
     """
     scaled: list[tuple[dict[str, Any], float]] = []
 
@@ -29,9 +30,9 @@ def scale_weight_decay(optimizer: Any, factor: float) -> Callable[[], None]:
         restore()  # the previous step may have raised an exception
         for group in filter(_has_decoupled_decay, optimizer.param_groups):
             scaled.append((group, group["weight_decay"]))
-            group["weight_decay"] = group["weight_decay"] * factor
+            group["weight_decay"] = group["weight_decay"] * (factor() if callable(factor) else factor)
 
-    if factor == 1 or not any(map(_has_decoupled_decay, getattr(optimizer, "param_groups", ()))):
+    if factor == 1 or not is_decay_scalable(optimizer):
         return restore
     remove_hooks = around_steps(optimizer, before=scale, after=restore)
 
@@ -40,6 +41,11 @@ def scale_weight_decay(optimizer: Any, factor: float) -> Callable[[], None]:
         restore()
 
     return end
+
+
+def is_decay_scalable(optimizer: Any) -> bool:
+    """Return whether :func:`scale_weight_decay` has an effect on an optimizer."""
+    return any(map(_has_decoupled_decay, getattr(optimizer, "param_groups", ())))
 
 
 def _has_decoupled_decay(group: dict[str, Any]) -> bool:

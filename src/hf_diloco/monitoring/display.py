@@ -129,7 +129,8 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     head = Table.grid(padding=(0, 1), expand=True)
     for ratio in (None, 1, None):
         head.add_column(ratio=ratio)
-    bar = ProgressBar(total=status.total_steps or 1, completed=status.outer_step, complete_style="green")
+    progress = status.outer_step / (status.total_steps or 1) if status.progress is None else status.progress
+    bar = ProgressBar(total=1, completed=progress, complete_style="green")
     head.add_row(Text(word(status.state), "bold"), bar, Text(steps_line(status), "bold"))
     lines = [f"waiting{gate}"] if (gate := start_gate(status)) else []
     if status.learners:

@@ -14,6 +14,7 @@ from hf_diloco.core.spans import Spans
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
 from hf_diloco.protocol.saved_work import SavedWork, Work
+from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
 
@@ -69,6 +70,8 @@ class Hello:
     run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
     kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
     saved_work: SavedWork | None = None  # of its checkpoint, until it has received global parameters
+    training: TrainingSpec | None = None  # None if the optimizer is unknown
+    schedule: tuple[Schedule, int] | None = None  # of its last `ScheduleApplied`, which may have been lost
 
     @property
     def continues_checkpoint(self) -> bool:
@@ -137,6 +140,7 @@ class Progress:
     tokens_overwritten: int = 0  # tokens of discarded local progress, averaged over fragments
     paused_seconds: float = 0.0  # total time that the training thread has spent on synchronization
     tokens_accounted: int = 0  # tokens that the learner has seen merged or has discarded, averaged over fragments
+    learning_rate: float | None = None  # of its latest step; the largest among the parameter groups
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,6 +181,14 @@ class Applied:
 class WasReset:
     """Reports when the learner was reset to the global parameters, so that a replay can repeat it."""
 
+    at_step: int  # inner steps completed by this process
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduleApplied:
+    """Acknowledges a :class:`SetSchedule`, and reports when it took effect, so that a replay can repeat it."""
+
+    schedule: Schedule  # with the progress at that step
     at_step: int  # inner steps completed by this process
 
 
@@ -283,7 +295,16 @@ class Welcome:
     legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
     run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
     ancestry: Ancestry = field(default_factory=Ancestry)
-    weight_decay_factor: float = 1.0  # see learner/weight_decay.py
+    weight_decay_factor: float = 1.0  # until the first `SetSchedule`; see learner/weight_decay.py
+    total_tokens: int | None = None  # if set, `Schedule.progress` ends training instead of `total_steps`
+
+
+@dataclass(frozen=True, kw_only=True)
+class SetSchedule:
+    """Replaces a learner's schedule at its next step boundary. Each learner has at most one in flight."""
+
+    schedule: Schedule
+    at_step: int  # the learner's inner step that the progress refers to
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -345,6 +366,8 @@ class DataLease:
     bookmark: str = ""  # the first line of the run's bookmark, on request; see data/leases/bookmark.py
     bookmark_files: str = ""  # its second line, if that has changed
     starts_pass_early: bool = False  # a reader leaves the rest of a pass to others; see data/leases/file_leases.py
+    run_progress: int | None = None  # with several datasets: the share of the run, in positions of this dataset
+    run_progress_rate: float = 1.0  # how much that grows with each position that is read of this dataset
 
     @property
     def spans(self) -> Spans:
@@ -484,7 +507,7 @@ class ShardControl:
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
-    | TrainedExamples
+    | SetSchedule | ScheduleApplied | TrainedExamples
     | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl

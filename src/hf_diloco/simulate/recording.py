@@ -17,6 +17,7 @@ from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_setti
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.data_records import Allotment, DataPlan
 from hf_diloco.protocol.messages import RoundId, Shares, Version
+from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.simulate.spool import Spool, SpooledQueue
 from hf_diloco.storage import events
 
@@ -82,6 +83,7 @@ class LearnerProcess:
     incarnation: str
     operations: list[SpooledQueue[Cut | Arrival]]  # per fragment: each version, then the updates that are based on it
     data: SpooledQueue[tuple[Allotment, ...]]  # by record number
+    schedules: SpooledQueue[tuple[Schedule, int]]  # each with the step at which it took effect
     last_arrivals: dict[int, Arrival] = field(default_factory=dict)  # by fragment
     resets: deque[int] = field(default_factory=deque)  # the steps at which it reloaded the global parameters
     begins_at: int | None = None  # global step at which it started training
@@ -131,6 +133,7 @@ class Recording:
             events.Begin: self._on_begin,
             events.Applied: self._on_applied,
             events.Reset: self._on_reset,
+            events.Scheduled: self._on_scheduled,
             events.Round: self._on_round,
             events.Finish: self._on_finish,
         }
@@ -219,7 +222,8 @@ class Recording:
         if event.incarnation not in self._by_incarnation:
             operations = [self._spool.queue(Cut | Arrival) for _ in range(self.config.num_fragments)]
             data = self._spool.queue(tuple[Allotment, ...])
-            process = LearnerProcess(event.learner_id, event.incarnation, operations, data)
+            schedules = self._spool.queue(tuple[Schedule, int])
+            process = LearnerProcess(event.learner_id, event.incarnation, operations, data, schedules)
             self._by_incarnation[process.incarnation] = process
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
@@ -252,6 +256,9 @@ class Recording:
 
     def _on_reset(self, number: int, event: events.Reset) -> None:
         self.processes[event.learner_id][-1].resets.append(event.at_step)
+
+    def _on_scheduled(self, number: int, event: events.Scheduled) -> None:
+        self.processes[event.learner_id][-1].schedules.put((event.at_step, 0, 0), (event.schedule, event.at_step))
 
     def _arrive(self, learner_id: int, fragment_index: int, arrival: Arrival) -> None:
         process = self.processes[learner_id][-1]

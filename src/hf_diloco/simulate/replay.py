@@ -39,6 +39,7 @@ _ROUNDING_DEVIATION = 1e-4  # of an update's norm; another batch or learning rat
 _UNLIMITED = 1 << 40  # steps
 _NO_ROUND = ms.RoundId(0, 0)
 _RESET = -1  # stands for all fragments in `_Learner.requested`
+_SCHEDULE = -2  # stands for a schedule there
 
 
 class Processes(Protocol):
@@ -152,6 +153,9 @@ class Replay:
         elif isinstance(message, ms.WasReset) and _RESET in learner.requested:
             learner.requested.remove(_RESET)
             learner.recorded.resets.popleft()
+        elif isinstance(message, ms.ScheduleApplied) and _SCHEDULE in learner.requested:
+            learner.requested.remove(_SCHEDULE)
+            learner.recorded.schedules.popleft()
         elif isinstance(message, ms.Statistic):
             self.initial_model.take_statistic(learner.learner_id, message, payload)
         elif isinstance(message, ms.Goodbye):
@@ -312,6 +316,14 @@ class Replay:
         resets = learner.recorded.resets
         is_reset_next = next_step is not None and bool(resets) and resets[0] < next_step  # it is the last of its step
         next_step = resets[0] if is_reset_next else next_step
+        if next_step is not None and learner.recorded.schedules.first is not None:
+            schedule, at_step = learner.recorded.schedules.first
+            if at_step == learner.steps:
+                if _SCHEDULE not in learner.requested:
+                    learner.requested.add(_SCHEDULE)
+                    self._send(learner, ms.SetSchedule(schedule=schedule, at_step=at_step))
+                return
+            next_step = min(next_step, at_step)
         if next_step is not None and next_step < learner.steps:
             raise DiLoCoError(f"The tape is inconsistent at step {next_step} of learner {learner.learner_id}.")
         if next_step == learner.steps and is_reset_next:

@@ -21,7 +21,7 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest, encode, encoded_size
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.settings import SyncerConfig, require
-from hf_diloco.errors import MessageError
+from hf_diloco.errors import ConfigError, MessageError
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
@@ -125,6 +125,8 @@ class VirtualRun:
         record: Callable[..., object] = lambda kind, **fields: None,
         seed: int = 0,
     ) -> None:
+        if config.total_tokens is not None or config.lr_scale != 1:
+            raise ConfigError("A simulation takes its length from --total-steps. Omit --total-tokens and --lr-scale.")
         self.now = 0.0
         self.seed = seed
         self._write_line = record

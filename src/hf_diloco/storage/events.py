@@ -18,6 +18,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.protocol.messages import DataReport, RoundId, Version
+from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
 TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
 Line = Mapping[str, Any]  # an event as plain JSON values
@@ -234,6 +235,22 @@ class Reset(Event, kw_only=True, tag="reset"):
     """Records that a learner replaced its parameters with the global ones, as a ``Refusal`` told it to."""
 
     learner_id: int
+    at_step: int
+
+
+class Training(Event, kw_only=True, tag="training"):
+    """Records the optimizer settings that the learners share from now on."""
+
+    learner_id: int  # the first to join with this run key
+    spec: TrainingSpec
+    run_key: str
+
+
+class Scheduled(Event, kw_only=True, tag="schedule"):
+    """Records that a learner applied a new schedule."""
+
+    learner_id: int
+    schedule: Schedule
     at_step: int
 
 

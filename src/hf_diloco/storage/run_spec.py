@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hf_diloco._deprecated import renamed
+from hf_diloco._deprecated import moved_method, renamed
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError
@@ -21,22 +21,30 @@ from hf_diloco.storage import events
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 
 
-@renamed(lengthen="extend")
+@renamed(objection="rejection_reason", lengthen="extend")
 @dataclass
 class RunSpec:
-    """Run settings and model layout, resolved from the first learner. All other learners must match them."""
+    """What the learners of a run share: its settings, and the model, length, optimizer and data of the first learner.
+
+    ``syncer/learners/admission.py`` compares each learner that joins with this record.
+    """
 
     config: SyncerConfig  # with num_fragments, total_steps and num_shards resolved
     layout: FragmentLayout
     hello: Hello  # from the first learner; steps_from_epochs is set only if total_steps was derived from it
     learner_id: int
+    training_key: str = ""  # the run key at the time when `hello.training` was set
+
+    rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
         """Create the spec from the first learner's ``Hello``. Raise ``ConfigError`` if ``total_steps`` is not set."""
-        if config.total_steps is not None:
+        if config.total_steps or config.total_tokens:
             hello = dataclasses.replace(hello, steps_from_epochs=False)
         total_steps = config.total_steps or hello.total_steps
+        if config.total_tokens:  # the first report of a step replaces this estimate
+            total_steps = max(total_steps or 0, hello.resumed_at + 1)
         if total_steps is None:
             raise ConfigError(
                 "The length of the run is not set. Use DiLoCo(..., total_steps=...) or num_epochs in an Accelerate "
@@ -53,7 +61,12 @@ class RunSpec:
         return cls(resolved, layout, hello, learner_id)
 
     def to_dict(self) -> dict[str, Any]:
-        return {"config": config_to_dict(self.config), "hello": to_wire(self.hello), "learner_id": self.learner_id}
+        return {
+            "config": config_to_dict(self.config),
+            "hello": to_wire(self.hello),
+            "learner_id": self.learner_id,
+            "training_key": self.training_key,
+        }
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RunSpec:
@@ -62,12 +75,35 @@ class RunSpec:
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
-        return cls(config, layout, hello, int(values["learner_id"]))
+        return cls(config, layout, hello, int(values["learner_id"]), values.get("training_key", ""))
 
     @property
     def num_epochs(self) -> float | None:
         """The number of epochs to train, or ``None`` if the run's length is specified in steps."""
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
+
+    @property
+    def is_by_steps(self) -> bool:
+        """Whether ``total_steps`` is the length of the run. In a run by epochs or tokens, it is an estimate."""
+        return self.num_epochs is None and self.config.total_tokens is None
+
+    @property
+    def length(self) -> float:
+        """The number of tokens, epochs or steps that the run trains."""
+        assert self.config.total_steps is not None
+        return self.config.total_tokens or self.num_epochs or self.config.total_steps
+
+    @property
+    def schedule_steps(self) -> int:
+        """The length of the learning rate schedule in a run by steps, which ``--total-steps`` may cut short."""
+        assert self.config.total_steps is not None
+        scripted = None if self.hello.steps_from_epochs else self.hello.total_steps
+        return scripted or self.config.total_steps
+
+    def set_training(self, event: events.Training) -> None:
+        """Replace the optimizer settings that the learners share."""
+        self.hello = dataclasses.replace(self.hello, training=event.spec)
+        self.training_key = event.run_key
 
     @property
     def legacy_digest(self) -> str:
@@ -94,7 +130,8 @@ class RunSpec:
             num_fragments=config.num_fragments,
             sync_every=config.sync_every,
             outer_step=outer_step,
-            total_steps=UNLIMITED if plan and plan.spec.num_epochs else config.total_steps,
+            total_steps=UNLIMITED if config.total_tokens or (plan and plan.spec.num_epochs) else config.total_steps,
+            total_tokens=config.total_tokens,
             on_arrival=config.on_arrival,
             wire_format=config.wire_format,
             expected_learners=config.expected_learners,

@@ -20,6 +20,7 @@ from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.state import DataState
 from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
@@ -237,6 +238,7 @@ class SavedRun:
     def with_spec(self, run_spec: RunSpec) -> SavedRun:
         """Return this checkpoint as part of a run of another length. Its files are not changed."""
         data = copy.deepcopy(self.facts.data)
+        data.progress = EpochProgress()
         for dataset in data.datasets.values():
             dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
         return SavedRun(self.checkpoint, run_spec, replace(self.facts, data=data))
@@ -388,6 +390,7 @@ class History:
     ancestry: Ancestry = field(default_factory=Ancestry)
     lost_until: int = 0  # see Facts
     resumed_joins: list[events.Join] = field(default_factory=list)  # those that reported the tokens of a checkpoint
+    training: events.Training | None = None  # the latest
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -410,6 +413,8 @@ class History:
                 case events.Round():
                     self.merges.append(event)
                     self.started = True
+                case events.Training():
+                    self.training = event
                 case events.Evaluation():
                     self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score))
                 case events.Recovered():  # drop merges newer than the recovered versions

@@ -41,10 +41,12 @@ from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_o
 from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
+from hf_diloco.syncer.learners.admission import Admission
 from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.hangs import Hangs
+from hf_diloco.syncer.learners.progress import SharedProgress
 from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
@@ -116,10 +118,12 @@ class RunCoordinator:
             recovered=recovered,
             now=time.monotonic(),
             remote_fragments=self.state.remote,
+            completion=lambda member, now: self.progress.completion(member, now),
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
+        self.progress: SharedProgress = SharedProgress(run_spec, self.rounds, self.ledger, self.data, links, tape)
         self.hangs = Hangs(self.rounds.members, tape)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
@@ -136,6 +140,8 @@ class RunCoordinator:
             self.data.recount(read_events(directory.tape), merges)
         self.overlap.restore(saved.facts.trained_sample)
         self._updates.detector.restore(saved.facts.norms, recovery.norms())
+        if history.training is not None:
+            self.run_spec.set_training(history.training)
         self._lost_until = recovery.lost_until
         return recovery.protocol
 
@@ -175,7 +181,7 @@ class RunCoordinator:
         refusal = refusal_of_running(hello, self.ancestry, newest)
         return refusal or refusal_of_checkpoint(hello, self.ancestry, self.run_spec, self.outer_step)
 
-    def join(self, learner_id: int, hello: ms.Hello) -> None:
+    def join(self, learner_id: int, hello: ms.Hello, admission: Admission) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
         self.evictions.read()
         if learner_id in self.evictions.reasons:
@@ -213,7 +219,7 @@ class RunCoordinator:
             to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
-        run_key = self.ancestry.run_key(self.run_spec.num_epochs or welcome.total_steps)
+        run_key = self.ancestry.run_key(self.run_spec.length)
         welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         self._links.send(to_welcome, welcome)
         if decision.accounted or decision.warning:
@@ -222,6 +228,7 @@ class RunCoordinator:
         if warning := of_other_run or decision.warning:
             self._tape.warn(warning, [learner_id])
             self._links.send([learner_id], ms.Notice(text=warning))
+        self.progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
         self._handle(learner_id, hello)
 
@@ -251,6 +258,7 @@ class RunCoordinator:
         self.evaluations.forget(learner_id)
         self.hangs.forget(learner_id)
         self._constants.forget(learner_id)
+        self.progress.forget(learner_id)
         self._shards.close_session(learner_id)
         self._handle(learner_id, goodbye)
         waits_for = self.rounds.waits_for(time.monotonic())
@@ -285,9 +293,9 @@ class RunCoordinator:
                 if message.begins_evaluation:
                     self.evaluations.confirm(learner_id)
             case ms.Progress():
-                self._count_tokens(learner_id, message)
-                self._handle(learner_id, message)
-                self.evaluations.request_if_due(self.outer_step)
+                self._on_progress(learner_id, message)
+            case ms.ScheduleApplied():
+                self.progress.acknowledge(learner_id, message)
             case ms.DataReport():
                 self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
             case ms.TrainedExamples():
@@ -321,6 +329,16 @@ class RunCoordinator:
                 self._remove(learner_id, message)
             case _:
                 self._on_initial_model(learner_id, message, payload)
+
+    def _on_progress(self, learner_id: int, message: ms.Progress) -> None:
+        account = self.ledger.account(learner_id)
+        has_discarded = message.tokens_overwritten > account.overwritten.get(account.incarnation, 0)
+        if has_discarded and self.run_spec.config.on_arrival == "carry":  # `overwrite` discards steps by design
+            self.data.rejected(learner_id)
+        self._count_tokens(learner_id, message)
+        self._handle(learner_id, message)
+        self.progress.review(learner_id)
+        self.evaluations.request_if_due(self.outer_step)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         if not self.initial_model.complete and learner_id != self.run_spec.learner_id:
@@ -522,6 +540,7 @@ class RunCoordinator:
         if self.rounds.phase == "saving":
             self.state.reset_to_published()
             self.ledger.end()
+            self.progress.end()
             self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
         self.overlap.measure()

@@ -28,9 +28,9 @@ from hf_diloco.storage.status_file import write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_directory import export_model, run_facts
-from hf_diloco.syncer.history.extension import longer_spec
+from hf_diloco.syncer.history.extension import is_longer, longer_spec
 from hf_diloco.syncer.history.resumption import Resumption
-from hf_diloco.syncer.learners.admission import num_fragments_error, rejection_reason
+from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error
 from hf_diloco.syncer.learners.hangs import only_stalled_remain
 from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
@@ -59,6 +59,7 @@ class Syncer:
         go_back_to: The step of a checkpoint to roll back to. Ignored if it repeats the run's last rollback.
         may_extend: Whether a finished run may be continued when a learner requests more steps or epochs.
         skip_data: Whether the rollback skips the examples of the steps that it undoes.
+        epochs: The number of epochs that the run trains. By default, the first learner decides.
 
     Raises:
         ConfigError: If no checkpoint matches ``go_back_to``, the run cannot be resharded, or memory is insufficient.
@@ -74,6 +75,7 @@ class Syncer:
         go_back_to: int | None = None,
         may_extend: bool = False,
         skip_data: bool = False,
+        epochs: float | None = None,
     ) -> None:
         self.config = config
         check_environment()
@@ -84,7 +86,8 @@ class Syncer:
         self._num_stops = 0
         self._suspension = Suspension(StopRequest(run_directory.path))
         self._start = time.monotonic()
-        self._resumption = Resumption(config, run_directory, go_back_to, skip_data=skip_data)
+        self._resumption = Resumption(config, run_directory, go_back_to, skip_data=skip_data, epochs=epochs)
+        self._epochs = epochs
         saved, history = self._resumption.saved, self._resumption.history
         self.has_ended = history.finished
         if saved is not None and (may_extend or not self.has_ended):
@@ -93,8 +96,8 @@ class Syncer:
             check_custom_parts(saved.run_spec.layout, config)
         self.mirror = Mirror(config, run_directory)
         # A syncer that was stopped after its final checkpoint would otherwise only finish the old length again.
-        is_longer = saved is not None and (config.total_steps or 0) > (saved.run_spec.config.total_steps or 0)
-        awaits_extension = may_extend and (self.has_ended or (history.final and is_longer))
+        lengthens = saved is not None and is_longer(saved.run_spec, config, epochs)
+        awaits_extension = may_extend and (self.has_ended or (history.final and lengthens))
         if awaits_extension:
             self.phase = Phase.AWAITING_EXTENSION
         else:
@@ -337,12 +340,12 @@ class Syncer:
                 self._reject_other_run(learner_id, hello, refusal.reason)
             else:
                 self._reject(learner_id, refusal.reason)
-        elif reason := rejection_reason(self._run.run_spec, hello) or self._run.data.rejection_reason(
-            learner_id, hello
-        ):
-            self._reject(learner_id, reason)
+            return
+        admission = check_learner(self._run.run_spec, self._run.data, learner_id, hello)
+        if admission.rejection_reason:
+            self._reject(learner_id, admission.rejection_reason)
         else:
-            self._run.join(learner_id, hello)
+            self._run.join(learner_id, hello, admission)
 
     def _check_capacity(self, learner_id: int, hello: ms.Hello) -> None:
         try:
@@ -366,6 +369,10 @@ class Syncer:
                 "from. Start the syncer with that run's --run-dir or --mirror, or begin a new run with a command "
                 "that resumes from the learner's checkpoint.",
             )
+            return
+        counts_own_epochs = hello.data is None and hello.steps_from_epochs  # it reports only their steps
+        if self._epochs and not counts_own_epochs and (reason := epochs_mismatch(self._epochs, hello)):
+            self._reject(learner_id, reason)
             return
         if problem := num_fragments_error(self.config, hello):
             self._reject(learner_id, str(problem))
@@ -391,13 +398,14 @@ class Syncer:
         """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
         saved = self._resumption.saved
         assert saved is not None
-        if run_spec := longer_spec(saved, hello, self.config.total_steps):
+        if run_spec := longer_spec(saved, hello, self.config.total_steps, self.config.total_tokens):
             self._resumption.extend(run_spec, self._tape)
             logger.info("[syncer] Extended the run to %s.", _length(run_spec))
         else:
             self._tape.warn(
                 f"The run in {self._directory.path} has ended; its global model is in {self._directory.model}. To "
-                f"train more than its {_length(saved.run_spec)}, raise the script's length, --epochs or --total-steps."
+                f"train more than its {_length(saved.run_spec)}, raise the script's length, --epochs, --total-steps "
+                "or --total-tokens."
             )
         self._final_status = None
         self.phase = Phase.RESTORING
@@ -444,6 +452,8 @@ class Syncer:
 
 
 def _length(run_spec: RunSpec) -> str:
+    if run_spec.config.total_tokens:
+        return f"{run_spec.config.total_tokens:,} tokens"
     if run_spec.num_epochs is None:
         return f"{run_spec.config.total_steps:,} steps"
     return f"{run_spec.num_epochs:g} epoch{'s' * (run_spec.num_epochs != 1)}"

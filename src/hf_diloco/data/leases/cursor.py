@@ -24,6 +24,7 @@ from hf_diloco.protocol.data_records import (
 )
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
+from hf_diloco.protocol.schedule import with_fixed_phases
 
 _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
 _LEAD_ROUND_TRIPS = 6
@@ -290,23 +291,15 @@ class DataCursor:
         return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
 
     def _schedule_step(self, progress: int, global_step: int, warmup_steps: int, decay_steps: int) -> int:
-        """Return the learning rate scheduler step for a run that has read ``progress`` examples in total.
-
-        This is the step that a single learner would have reached. A warmup or final decay specified in steps keeps its
-        length, as it does under DDP, and the rest of the schedule is compressed to compensate.
-        """
+        """Return the step of the learning rate scheduler, given the positions of this dataset that were read."""
         if self.plan.spec.num_epochs is None:
             return 0
+        lease = self.lease
+        has_peers = lease is not None and (len(lease.readers) > 1 or lease.run_progress is not None)
+        if lease is not None and lease.run_progress is not None:
+            progress = lease.run_progress + round((progress - lease.progress) * lease.run_progress_rate)
         step = self.spec.steps_until(progress)
         total = self.spec.steps_until(self.plan.spec.limit)
-        if (warmup_steps or decay_steps) and global_step < step < total:
-            if global_step <= warmup_steps:
-                return global_step
-            rate = step / global_step  # steps of a single learner per global step
-            warmed_up_at, decays_at = rate * warmup_steps, total - rate * decay_steps
-            if step >= decays_at:
-                step = total - math.ceil((total - step) / rate)
-            else:
-                num_stable = total - warmup_steps - decay_steps
-                step = warmup_steps + int((step - warmed_up_at) * num_stable / (decays_at - warmed_up_at))
+        if global_step < step or has_peers:  # a single learner repeats the rates of the steps that it has lost
+            step = with_fixed_phases(step, total, global_step, warmup_steps, decay_steps)
         return max(min(step, total - 1), 0)

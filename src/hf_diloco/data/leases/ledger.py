@@ -150,16 +150,60 @@ class DataLedger:
         for lease in offer.leases:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
-        return DataLease(
+        unfinished = self.unfinished(members, now)
+        answer = DataLease(
             number=request.number,
             readers=tuple(peers),
             progress=self._maps[reader.dataset].progress(taken, map(self._num_pending, peers)),
             num_resolved=reader.num_records - len(reader.unmerged),
-            is_complete=all(self._is_done(one, members, now) for one in self._datasets.values()),
+            is_complete=not unfinished,
             revoked=revoked,
             watched=data.quarantine.announced(reader.held),
             **offer._asdict(),
         )
+        return self._with_run_progress(answer, data, unfinished, members) if data.spec.num_epochs else answer
+
+    def _with_run_progress(
+        self, lease: DataLease, data: DatasetState, unfinished: list[str], members: Mapping[int, Member]
+    ) -> DataLease:
+        """Add the progress through all datasets, which determines the learning rate."""
+        progress = self.state.progress
+        num_left = self._num_left()
+        progress.spread(unfinished, num_left, sum(one.spec.limit for one in self._datasets.values()))
+        if len(self._datasets) == 1:
+            return lease
+        speeds = {name: self._positions_per_second(name, members) for name in unfinished if num_left[name]}
+        own_speed = speeds.get(data.spec.dataset)
+        speedup = sum(speeds.values()) / own_speed if own_speed else len(speeds)
+        return replace(
+            lease,
+            run_progress=round(progress.share(num_left) * data.spec.limit),
+            run_progress_rate=speedup * data.spec.limit / max(progress.num_positions, 1),
+        )
+
+    def _positions_per_second(self, dataset: str, members: Mapping[int, Member]) -> float:
+        readers = {who: reader for who, reader in self._active(dataset).items() if who in members}
+        return sum(one.step_size / members[who].step_seconds for who, one in readers.items() if members[who].steps)
+
+    def _num_left(self) -> dict[str, int]:
+        """Count the positions of each dataset that are unread, or whose steps were discarded."""
+        num_left = {}
+        for name, data in self._datasets.items():
+            num_read = self._maps[name].progress(self._taken_of(name), map(self._num_pending, self._active(name)))
+            num_left[name] = max(data.spec.limit - num_read, 0)
+        return num_left
+
+    def progress(self) -> float:
+        """Return the share of a run by epochs that is done."""
+        num_left = self._num_left()
+        if len(num_left) > 1 and self.state.progress.datasets:
+            return self.state.progress.share(num_left)
+        num_total = sum(data.spec.limit for data in self._datasets.values())
+        return 1 - sum(num_left.values()) / num_total if num_total else 0.0
+
+    def unfinished(self, members: Mapping[int, Member], now: float) -> list[str]:
+        """Return the datasets that the run has yet to complete."""
+        return [name for name, data in self._datasets.items() if not self._is_done(data, members, now)]
 
     def skip(self, item: Skipped) -> None:
         """Exclude bad data from training."""

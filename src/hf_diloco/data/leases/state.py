@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
 from hf_diloco.data.leases.catalog import Catalog, Component
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.quarantine import Quarantine
 from hf_diloco.protocol.data_records import DataSpec, StepData
 
@@ -127,3 +128,4 @@ class DataState:
 
     datasets: dict[str, DatasetState] = field(default_factory=dict)
     readers: dict[int, Reader] = field(default_factory=dict)
+    progress: EpochProgress = field(default_factory=EpochProgress)

@@ -12,7 +12,7 @@ from hf_diloco.integrations.loop.length import Length, steps_per_epoch
 from hf_diloco.integrations.loop.schedule import LoopSchedule
 from hf_diloco.integrations.loop.session import LoopSession
 from hf_diloco.integrations.shared.refusals import reject, say
-from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 SET_LENGTH = "Pass --epochs or --total-steps to `hf-diloco launch`, or num_epochs or total_steps to DiLoCoPlugin."
 MAX_LOCAL_STEPS = 2  # that a loop may take before it joins the run
@@ -43,7 +43,8 @@ class Contract:
         self._schedule = schedule
         self._scheduled = scheduled
         self._per_epoch = steps_per_epoch(setup.accelerator, setup.dataloader) or math.inf
-        self.planned_updates = (setup.length.total_steps if member.is_by_epochs else member.learner.total_steps) or 1
+        own_steps = setup.length.total_steps if member.is_by_epochs or member.learner.total_tokens else None
+        self.planned_updates = own_steps or member.learner.total_steps or 1
         self.planned_passes = math.ceil(self.planned_updates / self._per_epoch)
         self.is_inferred = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
         self.starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step

@@ -11,7 +11,8 @@ from accelerate import Accelerator
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, PolynomialLR
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, declared_steps, unwrap
+from hf_diloco.integrations.shared.schedules import declared_steps, unwrap
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 
 @dataclass(frozen=True)

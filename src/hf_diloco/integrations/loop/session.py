@@ -42,6 +42,7 @@ class LoopSetup:
     length: Length
     distributes: bool = False
     scheduler: Any = None
+    steps_scheduler: bool = True  # False if `LoopSchedule` does
     phases: tuple[int, int] = (0, 0)  # the steps of the warm-up and of the final decay, if they are fixed
     processing_class: Any = None
     save_checkpoint: Callable[[], str | None] | None = None
@@ -78,6 +79,8 @@ class LoopSession:
             processing_class=setup.processing_class,
             optimizer=setup.optimizer,
             scheduler=setup.scheduler,
+            steps_scheduler=setup.steps_scheduler,
+            phases=setup.phases,
             link=setup.link() if setup.link else None,
             is_training=lambda frame: setup.accelerator is not None,  # until close()
             source=self._source if setup.distributes else None,

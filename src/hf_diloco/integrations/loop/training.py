@@ -73,6 +73,7 @@ class AttachedTraining:
         if model is None:
             reject_loop("the model that its optimizer trains was not passed to accelerator.prepare")
         schedulers = find_schedulers(accelerator, optimizer)
+        scheduler = next(iter(schedulers), None)
         scheduled = inferred_length(accelerator, dataloader, schedulers)
         try:
             given = given_length(accelerator, dataloader, plugin.epochs or plugin.num_epochs, plugin.total_steps)
@@ -86,7 +87,9 @@ class AttachedTraining:
             dataloader=dataloader,
             length=scheduled if given == Length() else given,
             distributes=wants_distribution(distribute_data),
-            phases=fixed_phases(next(iter(schedulers), None), plugin),
+            scheduler=scheduler,
+            steps_scheduler=False,
+            phases=fixed_phases(scheduler, plugin),
             **options,
         )
         position = position_of(schedulers)
@@ -252,7 +255,9 @@ class AttachedTraining:
     def _announce(self, length: Length) -> None:
         member = self.session.member
         what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self.contract.planned_updates} steps"
-        if self.contract.is_inferred:
+        if member.learner.total_tokens:
+            what = f"{member.learner.total_tokens:,} tokens"
+        elif self.contract.is_inferred:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
         print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)

@@ -27,10 +27,12 @@ from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
+from hf_diloco.integrations.shared.progress import step_by_tokens
 from hf_diloco.integrations.shared.results import Result
-from hf_diloco.integrations.shared.schedules import LENGTH_TOLERANCE, ScheduleFollower
+from hf_diloco.integrations.shared.schedules import ScheduleFollower
 from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.shared.tracker_runs import rename_started_run
+from hf_diloco.integrations.shared.training_spec import describe_training
 from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.follower import Follower
@@ -44,9 +46,11 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
+_IN_SHUTDOWN = ("finish", "leave", "drain", "depart", "keep_global", "abandons_step", "abandons_evaluation")
 
 
 def check_token(plugin: DiLoCoPlugin) -> None:
@@ -56,7 +60,7 @@ def check_token(plugin: DiLoCoPlugin) -> None:
         read_token(plugin.read_token())
 
 
-@renamed(told_to_stop="stop_requested")
+@renamed(told_to_stop="stop_requested", progress="data.progress", **{name: f"shutdown.{name}" for name in _IN_SHUTDOWN})
 class Membership:
     """Manages the participation of a learner in a run, from joining to leaving.
 
@@ -74,7 +78,9 @@ class Membership:
         work_record: The description of unmerged steps in the learner's last checkpoint, if any.
         processing_class: The tokenizer or processor to export.
         optimizer: The inner optimizer.
-        scheduler: The learning rate scheduler, which is kept synchronized with the global step.
+        scheduler: The learning rate scheduler.
+        steps_scheduler: Whether to keep the scheduler at :attr:`schedule_step`. If not, the caller does.
+        phases: The steps of the warm-up and of the final decay, if they are not shares of the run.
         link: The connection to the syncer. Defaults to a network connection.
         is_training: A function that returns whether a stack frame is inside the training loop. Used on preemption.
         source: A function that returns the training data ``Source``, or None if the data is not distributed.
@@ -97,6 +103,8 @@ class Membership:
         processing_class: Any = None,
         optimizer: Any = None,
         scheduler: Any = None,
+        steps_scheduler: bool = True,
+        phases: tuple[int, int] = (0, 0),
         link: LearnerLink | None = None,
         is_training: Callable[[FrameType | None], bool],
         source: DescribeSource | None = None,
@@ -110,7 +118,9 @@ class Membership:
         self.preemption = Preemption(is_training)
         self.heartbeat = Heartbeat()
         self._plugin = plugin
-        self._schedule = ScheduleFollower(scheduler)
+        self._schedule = ScheduleFollower(scheduler if steps_scheduler else None)
+        self._own_steps = total_steps
+        self._phases = phases
         self._resumed_at = resumed_at
         self._joined_at = time.monotonic()
         self._versions: object = None  # global fragment versions at the last has_new_merges() call
@@ -137,6 +147,7 @@ class Membership:
                 resumed_from=resumed_from,
                 work_record=work_record,
                 files=files,
+                training=describe_training(self._optimizer, scheduler, total_steps),
                 optimizer=self._optimizer,
                 link=link,
                 ranks=self._ranks,
@@ -223,9 +234,13 @@ class Membership:
 
     @property
     def schedule_step(self) -> int:
-        """The step of the learning-rate schedule, which never decreases."""
-        progress = self.data.progress
-        return progress.schedule_step if progress and self.is_by_epochs else self.learner.global_step
+        """The step of the script's learning rate scheduler that matches the progress of the run."""
+        learner = self.learner
+        if self.data.progress is not None and self.is_by_epochs:
+            return self.data.progress.schedule_step
+        if learner.total_tokens and self._own_steps:
+            return step_by_tokens(learner.schedule.progress, self._own_steps, learner.global_step, self._phases)
+        return round(learner.global_step * learner.schedule.stretch)
 
     def result(self) -> Result:
         """Return a ``Result`` for the current parameters, used to decide whether a save may overwrite other files."""
@@ -308,25 +323,35 @@ class Membership:
 
     def end_loop(self) -> None:
         """Wait for the final global parameters after the training loop exits, and warn if it exited too early."""
-        step = self.learner.global_step
-        total = self.learner.total_steps
-        if self.is_by_epochs and self._ranks.rank == 0:
-            warnings.warn(
-                f"The training loop of learner {self._plugin.learner_id} ended before the run had trained its epochs. "
-                "The other learners stop finish_wait_seconds later. Put the whole epoch loop inside the `with "
-                "DiLoCo(...)` block, or call diloco.leave() to stop this learner alone.",
-                DiLoCoWarning,
-                stacklevel=4,
-            )
-        elif step < (1 - LENGTH_TOLERANCE) * total and self._ranks.rank == 0:
-            warnings.warn(
-                f"Learner {self._plugin.learner_id} ran out of epochs, steps or data at step {step} of {total}. The "
-                f"other learners stop finish_wait_seconds later. To train all steps, set max_steps={total} for "
-                "Trainer, or put the whole epoch loop inside the `with DiLoCo(...)` block.",
-                DiLoCoWarning,
-                stacklevel=4,
-            )
+        if self._ranks.rank == 0 and (warning := self._describe_early_end()):
+            warnings.warn(warning, DiLoCoWarning, stacklevel=4)
         self.shutdown.finish()
+
+    def _describe_early_end(self) -> str | None:
+        learner = self.learner
+        if self.is_by_epochs:
+            return (
+                f"The training loop of learner {learner.learner_id} ended before the run had trained its epochs. It "
+                "waits for the other learners. Put the whole epoch loop inside the `with DiLoCo(...)` block, or call "
+                "diloco.leave() to exit without waiting."
+            )
+        if learner.total_tokens:
+            progress = learner.schedule.progress
+            position = f"{progress:.0%} of the run's tokens"
+            remedy = "To train all tokens, raise the script's number of steps."
+        else:
+            progress = learner.global_step / max(learner.total_steps, 1)
+            position = f"step {learner.global_step} of {learner.total_steps}"
+            remedy = (
+                f"To train all steps, set max_steps={learner.total_steps} for Trainer, or put the whole epoch loop "
+                "inside the `with DiLoCo(...)` block."
+            )
+        if progress >= 1 - LENGTH_TOLERANCE:
+            return None
+        return (
+            f"Learner {learner.learner_id} ran out of epochs, steps or data at {position}. It waits for the other "
+            f"learners. {remedy}"
+        )
 
     def end(self) -> None:
         """Remove the hooks and close the connection to the syncer. Safe to call more than once."""

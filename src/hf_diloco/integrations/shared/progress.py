@@ -1,15 +1,27 @@
-"""Tracks how much of the distributed training data the run has consumed."""
+"""Converts the data or the tokens that the run has trained into a step of the script's scheduler."""
 
 from __future__ import annotations
 
 from hf_diloco.learner.data.feed import DataFeed
+from hf_diloco.protocol.schedule import with_fixed_phases
+
+# The schedule goes back if the lost work exceeds both of these. Otherwise it pauses.
+_MAX_PAUSE_SHARE = 0.02
+_MAX_PAUSE_STEPS = 48
+
+
+def step_by_tokens(progress: float, total_steps: int, global_step: int, phases: tuple[int, int]) -> int:
+    """Return the step of a scheduler of ``total_steps`` steps, for a run that has trained a share of its tokens."""
+    step = with_fixed_phases(round(progress * total_steps), total_steps, global_step, *phases)
+    return min(step, total_steps - 1)
 
 
 class RunProgress:
     """Tracks the progress of the run through the training data, for the epoch count and the learning rate schedule.
 
     The progress reported by the syncer decreases when the work of a failed learner has to be repeated. The values here
-    never decrease, and stay constant until the syncer has caught up.
+    then stay constant until the syncer has caught up. Only after a large loss does the schedule go back, so that the
+    repeated work is not trained at the low rate that the lost work has led to.
 
     Args:
         feed: The learner's ``DataFeed``. Its ``refill`` method must have been called at least once.
@@ -32,6 +44,14 @@ class RunProgress:
         feed = self._feed
         self._num_skipped += was_skipped
         self.position = max(self.position, min(feed.progress, feed.spec.limit))
-        self.schedule_step = max(self.schedule_step, feed.schedule_step - self._num_skipped)
+        step = max(feed.schedule_step - self._num_skipped, 0)
+        if step > self.schedule_step or self._is_large_loss(self.schedule_step - step):
+            self.schedule_step = step
         size = feed.spec.epoch_size
         self.epoch = self.position / size if size else max(self.epoch, float(feed.next_epoch))
+
+    def _is_large_loss(self, num_steps: int) -> bool:
+        feed = self._feed
+        if not feed.rewinds_schedule or num_steps <= _MAX_PAUSE_STEPS:
+            return False
+        return num_steps > _MAX_PAUSE_SHARE * feed.source.spec.steps_until(feed.spec.limit)

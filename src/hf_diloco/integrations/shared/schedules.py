@@ -16,8 +16,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, CyclicLR, LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from hf_diloco.errors import DiLoCoWarning
-
-LENGTH_TOLERANCE = 0.05  # fraction of the run's steps, because shards differ slightly in size
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 _CLOSED_FORM = (LambdaLR, OneCycleLR, CyclicLR)  # functions of the step alone, like most of Trainer's schedules
 _SCHEDULED = ("lr", "momentum", "betas")  # in parameter groups
@@ -94,8 +93,8 @@ def warn_of_length(own_steps: int, run_steps: int, *, stacklevel: int) -> None:
     if abs(own_steps - run_steps) <= LENGTH_TOLERANCE * run_steps:
         return
     warnings.warn(
-        f"This learner's epochs take {own_steps} steps, but the run has {run_steps}. Its learning rate schedule "
-        "therefore differs from that of other learners, and it stops at the smaller number. Set "
+        f"This learner's epochs take {own_steps} steps, but the run has {run_steps}. It follows the learning rate "
+        "schedule of the first learner, and stops at the smaller number. Set "
         f"max_steps={run_steps} on every learner. For another length, resume the run with --total-steps and the same "
         "max_steps on every learner.",
         DiLoCoWarning,

@@ -34,7 +34,7 @@ from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, en
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
-from hf_diloco.integrations.trainer.length import apply_epochs
+from hf_diloco.integrations.trainer.length import apply_epochs, follow_tokens, trainer_phases
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
@@ -119,6 +119,7 @@ class TrainerAdapter:
             processing_class=objects.get("processing_class"),
             optimizer=optimizer,
             scheduler=scheduler,
+            phases=trainer_phases(trainer),
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
@@ -131,7 +132,9 @@ class TrainerAdapter:
         protect_checkpoints(trainer, member)
         forget_rolled_back(saved, member, optimizer)
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
-        if depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
+        if member.learner.total_tokens:
+            follow_tokens(state, member.learner.schedule)
+        elif depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
             warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=3)
         # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
         state.max_steps += max(state.global_step - member.learner.global_step, 0)
@@ -162,6 +165,8 @@ class TrainerAdapter:
         if self._data is not None and self._epochs is not None:
             self._data.after_step(state, control)
             self._epochs.after_step()
+        if continues and member.learner.total_tokens:
+            follow_tokens(state, member.learner.schedule)
         if not continues and not is_last:
             _stop(self.trainer)
         member.evaluate(partial(self._evaluations.evaluate_for_syncer, member))
@@ -195,6 +200,8 @@ class TrainerAdapter:
         elif member is not None:
             self._loss.put(logs.get("loss"))
             added = member.learner.metrics()
+            if logs.get("learning_rate"):
+                added["learning_rate"] = logs["learning_rate"] * member.learner.schedule.rate_factor
         logs.update(added)
         if state.log_history and state.log_history[-1].get("step") == state.global_step:
             state.log_history[-1].update(added)  # Trainer has already copied the logs

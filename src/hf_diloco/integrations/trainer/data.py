@@ -21,8 +21,8 @@ from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
-from hf_diloco.integrations.shared.schedules import final_decay_steps
 from hf_diloco.integrations.trainer.checkpoints import saved_position
+from hf_diloco.integrations.trainer.length import trainer_phases
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
 
 
@@ -42,7 +42,7 @@ def trainer_source(trainer: Trainer, dataloader: Any, group: dist.ProcessGroup |
     num_epochs = float(args.num_train_epochs) if args.max_steps <= 0 else None
     starts_over = args.ignore_data_skip and num_epochs is None
     saved = {} if starts_over else {"epochs_done": state.epoch, **saved_position(state)}
-    return resumed(source, saved, num_epochs, (int(args.warmup_steps), final_decay_steps(trainer.lr_scheduler)))
+    return resumed(source, saved, num_epochs, trainer_phases(trainer))
 
 
 def end_epochs_together(trainer: Trainer, dataloader: Any, member: Membership, hooks: Hooks) -> None:

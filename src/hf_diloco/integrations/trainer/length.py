@@ -1,12 +1,15 @@
-"""Applies the ``--epochs`` command-line option to a Trainer."""
+"""Adapts the length of a Trainer to ``--epochs`` and ``--total-tokens``."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sized
 
-from transformers import Trainer
+from transformers import Trainer, TrainerState
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.shared.schedules import final_decay_steps
+from hf_diloco.protocol.schedule import Schedule
 
 
 def apply_epochs(trainer: Trainer, epochs: float | None) -> None:
@@ -24,3 +27,16 @@ def apply_epochs(trainer: Trainer, epochs: float | None) -> None:
         )
     trainer.args.num_train_epochs = epochs
     trainer.args.max_steps = -1
+
+
+def trainer_phases(trainer: Trainer) -> tuple[int, int]:
+    """Return the steps of the warm-up and of the final decay. A phase that is a share of the run has 0."""
+    return int(trainer.args.warmup_steps), final_decay_steps(trainer.lr_scheduler)
+
+
+def follow_tokens(state: TrainerState, schedule: Schedule) -> None:
+    """Set ``max_steps`` to the step at which the run is expected to have trained its tokens."""
+    steps_left = state.max_steps - state.global_step
+    if schedule.progress_per_step:
+        steps_left = math.ceil((1 - schedule.progress) / schedule.progress_per_step)
+    state.max_steps = state.global_step + max(steps_left, 2)  # so that Trainer does not stop after the next step

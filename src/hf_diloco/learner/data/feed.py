@@ -64,6 +64,7 @@ class DataFeed(ABC):
         self.spec = self._plan.spec
         self.progress = 0  # positions that the whole run has read
         self.schedule_step = 0  # step of the learning-rate schedule, in an epoch-based run
+        self.rewinds_schedule = self._plan.rewinds_schedule
         self.num_readers = 1  # learners that share the dataset
         self._learner = learner
         self._group = group

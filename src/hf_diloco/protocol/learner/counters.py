@@ -20,6 +20,7 @@ class Counters:
     tokens_overwritten: float = 0.0
     paused_seconds: float = 0.0  # total time that synchronization has blocked training
     loss: float | None = None
+    learning_rate: float | None = None
     timer: StepTimer = field(default_factory=StepTimer)
     newest_outer_step: int = 0  # of the publications received
     num_participants: int = 0  # in the latest one
@@ -56,6 +57,7 @@ class Counters:
             tokens=self.tokens,
             step_seconds=max(self.timer.step_seconds, 1e-6),
             loss=self.loss,
+            learning_rate=self.learning_rate,
             finished=finished,
             tokens_overwritten=round(self.tokens_overwritten),
             paused_seconds=round(self.paused_seconds, 3),

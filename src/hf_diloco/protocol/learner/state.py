@@ -46,6 +46,7 @@ from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.saved_work import SavedWork, SentWork, Work
+from hf_diloco.protocol.schedule import Schedule
 
 
 class OperationKind(IntEnum):
@@ -149,6 +150,7 @@ class LearnerState:
         # The syncer's requests for the next step boundary
         self._priority_operations: dict[OperationKind, Operation] = {}  # operations that precede all others, in order
         self._reset = _Reset.NONE
+        self._next_schedule: ms.SetSchedule | None = None
         self.must_evaluate = False
         self.best_score: float | None = None  # of the run's previous evaluations
         self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
@@ -178,6 +180,7 @@ class LearnerState:
     def has_work(self) -> bool:
         """Whether an operation is pending for the next step boundary."""
         work = any(fragment.has_arrived or fragment.has_offer or fragment.can_answer for fragment in self.fragments)
+        work = work or self._next_schedule is not None
         return work or bool(self._priority_operations) or _Reset.WANTED in self._reset
 
     @property
@@ -300,6 +303,8 @@ class LearnerState:
             case ms.Evaluate():
                 self.must_evaluate = True
                 self.best_score = message.best_score
+            case ms.SetSchedule():
+                self._next_schedule = message
             case ms.TrainUntil():
                 self._pause_at_step = message.steps
             case ms.Stop():
@@ -387,10 +392,11 @@ class LearnerState:
         self.counters.timer.begin(now)
         self.has_trained = self.has_trained or self.continued is not None
 
-    def step(self, loss: float | None, now: float) -> None:
+    def step(self, loss: float | None, now: float, learning_rate: float | None = None) -> None:
         """Record one inner step and its duration."""
         self.clock.step()
         self.counters.loss = loss
+        self.counters.learning_rate = learning_rate
         self.has_trained = True
         self.counters.timer.step(now)
 
@@ -448,6 +454,19 @@ class LearnerState:
             self.must_evaluate = False
             planned.append(Operation(OperationKind.EVALUATE))
         return planned
+
+    def plan_schedule(self, num_new_steps: int) -> Schedule | None:
+        """Return the schedule to apply at this step boundary, if there is a new one."""
+        message = self._next_schedule
+        self._next_schedule = None
+        if message is None:
+            return None
+        return message.schedule.after(self.counters.steps + num_new_steps - message.at_step)
+
+    def record_schedule(self, schedule: Schedule) -> ms.ScheduleApplied:
+        """Record that all ranks have applied a schedule, and return the acknowledgement."""
+        self._hello = replace(self._hello, schedule=(schedule, self.counters.steps))
+        return ms.ScheduleApplied(schedule=schedule, at_step=self.counters.steps)
 
     def _apply(self, fragment: LocalFragment) -> Operation:
         assert self.welcome is not None

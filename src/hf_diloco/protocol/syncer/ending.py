@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Released, Send, Stop, Version
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
+_RETURN_SECONDS = 3600.0  # how long an incomplete run waits for a disconnected learner after all others have finished
+
+# Returns the share of the run that is complete, given a learner that has finished and the time.
+Completion = Callable[[Member, float], float]
 
 
 class SaveFinal:
@@ -19,19 +24,22 @@ class SaveFinal:
 class Ending:
     """Tracks the run's phase: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
 
-    def __init__(self, config: SyncerConfig, members: Members, phase: str) -> None:
+    def __init__(
+        self, config: SyncerConfig, members: Members, phase: str, completion: Completion | None = None
+    ) -> None:
         self.phase = phase
         self.expects_checkpoints = False  # a learner has brought steps from an outage, so absent ones may have some too
         self._config = config
         self._members = members
+        self._completion = completion
         self._finish_at: float | None = None  # when to stop the learners that are still training
         self._uploader: int | None = None  # the first learner that held the final values
         self._saved_at = 0.0  # when the final values were saved
 
     def stop_stragglers(self, now: float) -> list[Send]:
-        """Stop any learners that are still training ``finish_wait_seconds`` after the first learner finished."""
-        if self._finish_at is None and any(member.finished for member in self._members.present):
-            self._finish_at = now + self._finish_wait_seconds()
+        """Stop any learners that are still training ``finish_wait_seconds`` after one has completed the run."""
+        if self._finish_at is None:
+            self._check_finished(now)
         actions: list[Send] = []
         if self.phase != "training" or (self._finish_at is not None and now >= self._finish_at):
             for member in self._members.values():
@@ -39,6 +47,16 @@ class Ending:
                     member.transition(Event.STOP_SENT)
                     actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
+
+    def _check_finished(self, now: float) -> None:
+        """Begin to end the run if a learner has completed it. A learner whose loop ended earlier stops nobody."""
+        finished = [member for member in self._members.present if member.finished]
+        needed = 1 - LENGTH_TOLERANCE if len(finished) == len(self._members.present) else 1
+        for member in finished:
+            if self._completion is None or self._completion(member, now) >= needed:
+                self._finish_at = now + self._finish_wait_seconds()
+            else:
+                member.transition(Event.LACKS_DATA)  # so that it neither sets the pace nor counts as working
 
     def _finish_wait_seconds(self) -> float:
         seconds = self._config.finish_wait_seconds
@@ -59,14 +77,20 @@ class Ending:
             return False
         if all(member.left for member in self._members.values()):
             return True
-        if self._finish_at is None:  # no learner has finished, so disconnected ones may still return
-            return False
+        if self._finish_at is None:
+            return self._have_all_ended_early(now)
         if now >= self._finish_at:
             return all(member.finished for member in self._members.present)
         if self.expects_checkpoints:
             return all(member.finished or member.left for member in self._members.values())
         training = [member for member in self._members.values() if member.linked and member.training]
         return bool(training) and all(member.finished for member in training)  # includes idle learners
+
+    def _have_all_ended_early(self, now: float) -> bool:
+        if not any(member.finished for member in self._members.present):
+            return False  # disconnected learners may still return
+        unfinished = [member for member in self._members.values() if not (member.finished or member.left)]
+        return all(not member.linked and now >= member.absent_since + _RETURN_SECONDS for member in unfinished)
 
     def save(self) -> list[SaveFinal]:
         if self.phase != "draining":
@@ -117,4 +141,6 @@ class Ending:
         if self.phase == "finished":
             linked = [member for member in self._members.values() if member.linked and not member.released]
             return [self._waits_until(member) for member in linked]
+        if self._finish_at is None and any(member.finished for member in self._members.present):
+            return [member.absent_since + _RETURN_SECONDS for member in self._members.values() if not member.linked]
         return [self._finish_at] if self._finish_at is not None and self.phase == "training" else []

@@ -19,7 +19,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
-from hf_diloco.protocol.syncer.ending import Ending, SaveFinal
+from hf_diloco.protocol.syncer.ending import Completion, Ending, SaveFinal
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
@@ -67,6 +67,7 @@ class Rounds:
             is new and the first learner supplies the initial parameters.
         now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
         remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
+        completion: Measures how much of the run a learner has completed. By default, any that finishes ends the run.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Rounds:
         recovered: Recovered | None = None,
         now: float = 0.0,
         remote_fragments: Collection[int] = (),
+        completion: Completion | None = None,
     ) -> None:
         self._remote_fragments = remote_fragments
         self.config = config
@@ -97,7 +99,8 @@ class Rounds:
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         self._due = DueFragments(config)
-        self._ending = Ending(config, self.members, "draining" if recovered and recovered.ended else "training")
+        phase = "draining" if recovered and recovered.ended else "training"
+        self._ending = Ending(config, self.members, phase, completion)
         self.has_values = recovered is not None
         for learner_id in set(recovered.known_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
@@ -426,7 +429,8 @@ class Rounds:
             held.merged_version = self.current[fragment_index]
         self._shares.num_tokens[fragment_index] += sum(update.tokens for update in round.updates.values())
         self._pace.round_seconds.add(now - round.opened_at)
-        if self.phase == "training" and not any(member.finished for member in self.members.values()):
+        is_at_end = any(member.finished and not member.out_of_data for member in self.members.values())
+        if self.phase == "training" and not is_at_end:
             self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
 
     def _request_values(self) -> None:

@@ -47,6 +47,7 @@ class Distribution:
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._has_warned_of_early_pass = False
         self._estimated_at = -math.inf
+        self.progress = 0.0  # the share of a run by epochs that is merged or awaits its merge, as of the last lease
 
     def snapshot(self) -> DataState:
         """Return a copy of the data assignment state to store in a checkpoint."""
@@ -56,6 +57,7 @@ class Distribution:
         """Restore the data assignments from a checkpoint and replay later events, skipping merges that were lost."""
         self._ledger = replay_data(self._run_spec.config, state, since, merges)
         self._bad_data.on_restored(self._ledger)
+        self._measure_progress()
 
     def recount(self, tape: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
         """Build the data assignments again from the whole tape, skipping merges that were lost."""
@@ -73,29 +75,23 @@ class Distribution:
         spec = hello.data
         state = self._ledger.state
         num_epochs = self._run_spec.num_epochs
-        if num_epochs is not None and (spec is None or spec.num_epochs is None):
-            return (
-                f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
-                "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
-                "setting."
-            )
         if spec is None or self._bad_data.stop_reason:
             return self._bad_data.stop_reason
         spec = self._as_stored(spec)
         if known := state.datasets.get(spec.dataset):
             if conflict := position_conflict(spec, known.spec):
                 return conflict
-            if num_epochs is not None and spec.num_epochs != known.spec.num_epochs:
-                return (
-                    f"This learner is set to train {spec.num_epochs:g} epochs, but the run trains "
-                    f"{known.spec.num_epochs:g}. Set the same number of epochs, or start a new run."
-                )
         elif num_epochs is not None and (change := self._describe_change(learner_id, spec)):
             return (
                 f"{change} Its epochs cannot be resumed. Restore the data and seed any split or shuffle, or start a "
                 "new run. To add data to this run, use a new learner id."
             )
         return None
+
+    def num_epochs_of(self, spec: DataSpec | None) -> float | None:
+        """Return the number of epochs that the run trains on a learner's dataset, if it knows the dataset."""
+        known = None if spec is None else self._ledger.state.datasets.get(self._as_stored(spec).dataset)
+        return None if known is None else known.spec.num_epochs
 
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
         """Register a learner and return its data plan, or ``None`` if it does not use data distribution."""
@@ -135,6 +131,7 @@ class Distribution:
         # A replay recognizes the learner's data by one of its own fingerprints.
         name = spec.dataset if spec.dataset == hello.data.alias else hello.data.dataset
         plan = plan._replace(spec=plan.spec._replace(dataset=name, sample=None, can_regroup=spec.can_regroup))
+        plan = plan._replace(rewinds_schedule=True)
         self._tape.record(
             events.DataJoin(
                 learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark
@@ -169,6 +166,7 @@ class Distribution:
         lease = None
         if isinstance(message, ms.DataRequest):
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
+            self._measure_progress()
             self._bad_data.skip_confirmed(self._ledger)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
             is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
@@ -204,6 +202,10 @@ class Distribution:
     def rejected(self, learner_id: int) -> None:
         """Exclude the steps of a rejected update from the run's progress."""
         self._ledger.rejected(learner_id)
+
+    def is_complete(self, rounds: Rounds, now: float) -> bool:
+        """Return whether all epochs are merged, or no remaining learner can train on the rest."""
+        return not self._ledger.unfinished(rounds.members, now)
 
     def coverage(self) -> tuple[Coverage, ...]:
         """Return how much of each dataset has been trained on, or an empty tuple if data distribution is disabled."""
@@ -325,7 +327,7 @@ class Distribution:
         Some frameworks, such as Axolotl, do this conversion, which makes N learners train N times as many epochs.
         """
         steps = self._run_spec.hello.total_steps
-        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.config.total_steps:
+        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.length:
             return None
         if not steps or not spec.epoch_size:
             return None
@@ -343,6 +345,10 @@ class Distribution:
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
         _record_merge(self._ledger, merge)
+
+    def _measure_progress(self) -> None:
+        if self._run_spec.num_epochs is not None:
+            self.progress = self._ledger.progress()
 
     def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
         """Estimate ``total_steps`` of an epoch-based run from the learners that are currently training."""

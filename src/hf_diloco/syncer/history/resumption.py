@@ -7,12 +7,14 @@ import dataclasses
 import json
 import math
 from collections.abc import Sequence
+from typing import Any
 
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, copy_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import Version
 from hf_diloco.storage import events
+from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
@@ -20,7 +22,8 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history import continuation
-from hf_diloco.syncer.history.extension import with_epochs, with_steps
+from hf_diloco.syncer.history.extension import check_unit, with_epochs, with_steps, with_tokens
+from hf_diloco.syncer.status.accounting import Ledger
 
 
 class Resumption:
@@ -39,7 +42,13 @@ class Resumption:
     """
 
     def __init__(
-        self, config: SyncerConfig, directory: RunDirectory, go_back_to: int | None = None, *, skip_data: bool = False
+        self,
+        config: SyncerConfig,
+        directory: RunDirectory,
+        go_back_to: int | None = None,
+        *,
+        skip_data: bool = False,
+        epochs: float | None = None,
     ) -> None:
         self.warnings: list[str] = []
         self._config = config
@@ -55,6 +64,11 @@ class Resumption:
         self.history = self._read_tape_alone() if self.saved is None else self._read_history(self.saved)
         self.incarnation = self.history.next_incarnation
         self.num_restarts = self.history.num_restarts + self.history.is_running
+        self._epochs = epochs
+        # A run by epochs may have stored a --total-steps that an earlier release ignored.
+        is_stored = self.saved is not None and config.total_steps == self._stored_steps()
+        options = dataclasses.replace(config, total_steps=None) if is_stored else config
+        check_unit(self.saved.run_spec if self.saved else None, options, epochs)
         self._resized = None if self.saved is None or self.history.final else self._resize(self.saved)
 
     def _choose_rollback(self, go_back_to: int | None, *, skip_data: bool) -> Rollback | None:
@@ -116,30 +130,46 @@ class Resumption:
             )
         return history
 
+    def _stored_steps(self) -> Any:
+        """Return the ``--total-steps`` of the previous syncer, if any."""
+        try:
+            return json.loads(self._directory.config.read_bytes()).get("total_steps")
+        except (OSError, ValueError):
+            return None
+
     def _resize(self, saved: SavedRun) -> RunSpec | None:
-        """Return the run's description with the length of ``--total-steps`` or ``--epochs``, if that differs."""
+        """Return the run's description with the length that the syncer's options set, if that differs."""
         run_spec, steps = saved.run_spec, self._config.total_steps
+        if run_spec.config.total_tokens is not None:
+            return self._resize_tokens(saved)
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
-        before = None
-        with contextlib.suppress(OSError, ValueError):
-            before = json.loads(self._directory.config.read_bytes()).get("total_steps")
         # An unchanged value can be outdated, because learners may have extended the run.
         if steps not in (None, run_spec.config.total_steps) and (
-            steps != before or (steps > reached and not run_spec.hello.steps_from_epochs)
+            steps != self._stored_steps() or (steps > reached and not run_spec.hello.steps_from_epochs)
         ):
-            if run_spec.num_epochs is not None:
-                raise ConfigError("This run's length is in epochs. Change it with --epochs instead of --total-steps.")
             if steps <= reached:
                 raise ConfigError(f"--total-steps {steps} is too low: the run has reached step {reached:,}.")
             return with_steps(run_spec, steps, is_explicit=True)
         epochs = math.nan
         with contextlib.suppress(OSError, ValueError):
-            epochs = float(self._directory.epochs.read_bytes())
+            epochs = self._epochs or float(self._directory.epochs.read_bytes())
         if run_spec.num_epochs not in (None, epochs) and math.isfinite(epochs):
             if ((resized := with_epochs(run_spec, epochs)).config.total_steps or 0) > reached:
                 return resized
             self.warnings.append(f"The run is beyond --epochs {epochs:g}, so it keeps its {run_spec.num_epochs:g}.")
         return None
+
+    def _resize_tokens(self, saved: SavedRun) -> RunSpec | None:
+        total_tokens = self._config.total_tokens
+        if total_tokens is None or total_tokens == saved.run_spec.length:
+            return None
+        ledger = Ledger(saved.run_spec.layout.num_fragments)
+        ledger.restore(saved.facts, self.history, self.history.merges)
+        if total_tokens <= ledger.tokens_merged:
+            raise ConfigError(
+                f"--total-tokens {total_tokens} is too low: the run has {ledger.tokens_merged:,} already."
+            )
+        return with_tokens(saved.run_spec, total_tokens)
 
     def extend(self, run_spec: RunSpec, tape: Tape) -> None:
         """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""
@@ -147,6 +177,8 @@ class Resumption:
         tape.record(
             events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
         )
+        if run_spec.num_epochs is not None and self._directory.epochs.exists():  # a resume would return to its value
+            write_whole(self._directory.epochs, str(run_spec.num_epochs))
         self.saved = self._base = continuation.extended(self._directory, self.saved, run_spec)
         self.history = self.saved.history_in(self._directory)
 
@@ -160,7 +192,7 @@ class Resumption:
         if self._resized is not None:
             tape.record(events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs))
             saved = saved.with_spec(run_spec)
-        config = copy_settings(run_spec.config, self._config, set(MAY_CHANGE) - {"total_steps"})
+        config = copy_settings(run_spec.config, self._config, set(MAY_CHANGE) - {"total_steps", "total_tokens"})
         return dataclasses.replace(saved, run_spec=dataclasses.replace(run_spec, config=config))
 
     def confirm(self, tape: Tape, restored: Sequence[Version]) -> None:

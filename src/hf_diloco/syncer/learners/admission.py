@@ -1,17 +1,168 @@
-"""The checks that a learner must pass to join a run."""
+"""Compares a learner that joins with what the run's learners share.
+
+| A difference in | Result |
+|---|---|
+| The version, the model, the length or the order of the data | The learner is refused. |
+| The peak learning rate or the weight decay | It adopts the run's value if a factor can achieve that. A warning. |
+| The optimizer, the scheduler or the warm-up | A warning |
+| The number of steps that its epochs take | Its schedule is stretched to that of the run. |
+| The batch size or the number of ranks | Nothing |
+"""
 
 from __future__ import annotations
+
+import math
+from typing import NamedTuple
 
 import hf_diloco
 from hf_diloco.core.fragments import first_difference, most_fragments
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
 from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.data.distribution import Distribution
+
+
+class Difference(NamedTuple):
+    """A setting in which a learner differs from the run."""
+
+    name: str
+    own: str
+    shared: str
+    is_adopted: bool = False
+
+
+class Admission(NamedTuple):
+    """The result of comparing a learner with the run."""
+
+    rejection_reason: str | None = None
+    adaptation: Schedule = Schedule()  # turns the settings of its script into those of the run
+    differences: tuple[Difference, ...] = ()
+
+
+def check_learner(run_spec: RunSpec, data: Distribution, learner_id: int, hello: Hello) -> Admission:
+    """Decide whether a learner may join, and how it has to adapt."""
+    reason = rejection_reason(run_spec, hello)
+    if not reason and run_spec.num_epochs is not None:
+        # A site may train its own corpus for another number of epochs.
+        own_epochs = hello.data.num_epochs if hello.data else None
+        reason = epochs_mismatch(data.num_epochs_of(hello.data) or own_epochs or run_spec.num_epochs, hello)
+    if reason := reason or data.rejection_reason(learner_id, hello):
+        return Admission(reason)
+    if run_spec.hello.training is None or hello.training is None:
+        return Admission()
+    return _compare_training(hello.training, run_spec.hello.training)
+
+
+def _compare_training(own: TrainingSpec, shared: TrainingSpec) -> Admission:
+    differences = []
+    if own.optimizer != shared.optimizer:
+        differences.append(Difference("optimizer", own.optimizer, shared.optimizer))
+    if own.scheduler != shared.scheduler:
+        differences.append(Difference("learning rate schedule", own.scheduler or "none", shared.scheduler or "none"))
+    if not _has_same_warmup(own, shared):
+        differences.append(Difference("warm-up", f"{own.warmup_steps} steps", f"{shared.warmup_steps} steps"))
+
+    def adopt(name: str, values: tuple[float, ...], wanted: tuple[float, ...], *, is_scalable: bool) -> float:
+        if values == wanted:
+            return 1.0
+        # The values that suit one optimizer can make another diverge.
+        factor = _common_factor(values, wanted) if is_scalable and own.optimizer == shared.optimizer else None
+        differences.append(Difference(name, _listed(values), _listed(wanted), is_adopted=factor is not None))
+        return factor or 1.0
+
+    are_peaks_known = bool(own.scheduler and shared.scheduler)
+    rate_factor = adopt("peak learning rate", own.peak_rates, shared.peak_rates, is_scalable=are_peaks_known)
+    decay_factor = adopt("weight decay", own.weight_decays, shared.weight_decays, is_scalable=own.is_decay_scalable)
+    return Admission(None, Schedule(rate_factor, decay_factor), tuple(differences))
+
+
+def _has_same_warmup(own: TrainingSpec, shared: TrainingSpec) -> bool:
+    """Return whether the steps are equal, or come from the same ratio of different lengths."""
+    if own.warmup_steps == shared.warmup_steps:
+        return True
+    if not (own.warmup_steps and shared.warmup_steps):
+        return False
+    rounding = max(own.warmup_share / own.warmup_steps, shared.warmup_share / shared.warmup_steps)
+    return abs(own.warmup_share - shared.warmup_share) < rounding
+
+
+def _common_factor(values: tuple[float, ...], wanted: tuple[float, ...]) -> float | None:
+    """Return the positive factor that turns each value into the wanted one, if there is one."""
+    if len(values) != len(wanted) or min(values[0], wanted[0]) <= 0:
+        return None
+    factor = wanted[0] / values[0]
+    fits = all(math.isclose(value * factor, goal, rel_tol=1e-6) for value, goal in zip(values, wanted, strict=True))
+    return factor if fits else None
+
+
+def _listed(values: tuple[float, ...]) -> str:
+    """Format the values of the parameter groups, without the 0 of those that have no weight decay."""
+    return " and ".join(f"{value:g}" for value in values if value) or "0"
+
+
+def difference_warning(learner_id: int, difference: Difference) -> str:
+    """Describe a difference, what follows from it, and the remedy."""
+    text = f"The {difference.name} of learner {learner_id} is {difference.own}, but the run's is {difference.shared}. "
+    if difference.is_adopted:
+        text += "The learner uses the run's."
+    else:
+        text += "The learner keeps its own. Unless that is intended, restart it with the run's."
+    if difference.name == "peak learning rate":
+        text += " To change the rate of all learners, resume the run with --lr-scale FACTOR."
+    return text
+
+
+def change_warning(learner_id: int, difference: Difference) -> str:
+    """Describe a setting that the run takes from the first learner of a new stage."""
+    return (
+        f"The run's {difference.name} changes from {difference.shared} to {difference.own}, because learner "
+        f"{learner_id} is the first to join since the run was rolled back, branched or given another length."
+    )
+
+
+def stretch_of(run_spec: RunSpec, hello: Hello) -> float:
+    """Return the steps of a learner's scheduler per global step, so that it ends with the schedule of the run."""
+    if not run_spec.is_by_steps or not hello.total_steps:
+        return 1.0
+    return hello.total_steps / run_spec.schedule_steps
+
+
+def epochs_mismatch(num_epochs: float, hello: Hello) -> str | None:
+    """Return the reason for rejecting a learner that does not train ``num_epochs`` of distributed data."""
+    if hello.data is None or hello.data.num_epochs is None:
+        return (
+            f"This run trains {num_epochs:g} epochs of distributed data, but this learner sets a number of steps "
+            "or does not distribute its data. Give every learner the same length (--epochs) and distribute_data "
+            "setting."
+        )
+    if hello.data.num_epochs != num_epochs:
+        return (
+            f"This learner is set to train {hello.data.num_epochs:g} epochs, but the run trains {num_epochs:g}. Pass "
+            f"--epochs {num_epochs:g} to `hf-diloco join`, or resume the run with --epochs {hello.data.num_epochs:g}."
+        )
+    return None
+
+
+def _steps_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
+    own, shared = hello.total_steps, run_spec.config.total_steps
+    if not run_spec.is_by_steps or own is None or shared is None or own == shared:
+        return None
+    remedy = f"Set max_steps={shared} in its training arguments (--max_steps)"
+    if not hello.steps_from_epochs:
+        return (
+            f"this learner is set to train {own} steps, but the run has {shared}. {remedy}, or resume the run with "
+            f"--total-steps {own}."
+        )
+    # If the run's steps come from epochs too, the batch size or the dataset differs, which is allowed.
+    if not run_spec.hello.steps_from_epochs and own < (1 - LENGTH_TOLERANCE) * min(shared, run_spec.schedule_steps):
+        return f"this learner's epochs end after {own} steps, but the run has {shared}. {remedy}."
+    return None
 
 
 def rejection_reason(run_spec: RunSpec, hello: Hello) -> str | None:
-    """Return the reason for rejecting a learner and a suggested fix, or ``None`` if it can join."""
+    """Return why a learner's version, model, steps or shards do not fit the run and a suggested fix, or ``None``."""
     first = run_spec.hello
     who = f"learner {run_spec.learner_id} (first in this run)"
     if hello.library_version != hf_diloco.__version__:
@@ -31,13 +182,8 @@ def rejection_reason(run_spec: RunSpec, hello: Hello) -> str | None:
             "and revision. If the script initializes some of them at random, call set_seed() with the same seed on "
             "every learner before it creates the model."
         )
-    is_by_steps = not hello.steps_from_epochs and run_spec.num_epochs is None
-    if is_by_steps and hello.total_steps not in (None, run_spec.config.total_steps):
-        return (
-            f"this learner is set to train {hello.total_steps} steps, but the run has {run_spec.config.total_steps}. "
-            f"Set max_steps={run_spec.config.total_steps} in its training arguments (--max_steps), or resume the run "
-            f"with --total-steps {hello.total_steps}."
-        )
+    if reason := _steps_mismatch(run_spec, hello):
+        return reason
     if None not in (hello.num_shards, run_spec.config.num_shards) and hello.num_shards != run_spec.config.num_shards:
         return (
             f"this learner splits its training set into {hello.num_shards} shards, the run into "

@@ -67,6 +67,7 @@ class Account:
     merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
     dropped: dict[str, int] = field(default_factory=dict)  # neither held by the learner nor part of the model
+    learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
     refused: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # likewise
@@ -105,6 +106,7 @@ class Account:
         if dropped > self._tokens_dropped:
             self.dropped[self.incarnation] = dropped
         self.steps = progress.steps
+        self.learning_rate = progress.learning_rate
         self.global_step = progress.global_step
         self.paused_seconds = progress.paused_seconds
         self.loss = self.loss if progress.loss is None else progress.loss
@@ -170,6 +172,7 @@ class Account:
             global_step=self.global_step,
             steps=self.steps,
             loss=self.loss,
+            learning_rate=self.learning_rate,
             tokens_trained=self.tokens_trained,
             tokens_merged=self.tokens_merged,
             tokens_lost=self.tokens_lost,
@@ -271,6 +274,8 @@ class Ledger:
     def tokens_planned(self, run_spec: RunSpec) -> int | None:
         """Estimate the tokens of a run by steps in which every learner takes every step. Return ``None`` if unknown."""
         workload, config = self.workload, run_spec.config
+        if config.total_tokens is not None:
+            return config.total_tokens
         if workload is None or not workload.num_steps or config.total_steps is None or run_spec.num_epochs is not None:
             return None
         num_learners = max(config.expected_learners, workload.max_participants)

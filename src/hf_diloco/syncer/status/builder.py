@@ -51,6 +51,7 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status.syncer_restarts = process.resumption.num_restarts
     status.sync_every = config.sync_every
     status.num_shards = config.num_shards or config.expected_learners
+    status.total_tokens = config.total_tokens
     status.syncer_shards = config.syncer_shards
     status.wire_format = config.wire_format
     status.offers_rpc = getattr(process.links, "offers_rpc", None)
@@ -100,9 +101,11 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status = run.ledger.status(_states_and_notes(run, now), now)
     status.state = _state_name(run)
     status.outer_step = run.outer_step
+    status.progress = run.progress.share(now)
     status.total_steps = config.total_steps
-    if steps_per_second := run.ledger.rate("steps", run.outer_step, now):
-        status.ends_in_seconds = (config.total_steps - run.outer_step) / steps_per_second
+    progress_per_second = run.ledger.rate("progress", status.progress, now)
+    if progress_per_second is not None and progress_per_second > 0:
+        status.ends_in_seconds = (1 - status.progress) / progress_per_second
     status.tokens_planned = run.ledger.tokens_planned(run.run_spec)
     status.tokens_undone = run.ancestry.tokens_undone
     status.num_fragments = config.num_fragments

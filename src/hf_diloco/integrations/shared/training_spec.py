@@ -1,0 +1,63 @@
+"""Describes a script's optimizer and scheduler, so that the syncer can compare them with those of the run."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any
+
+from hf_diloco.integrations.shared.schedules import declared_steps, num_steps, unwrap
+from hf_diloco.learner.weight_decay import is_decay_scalable
+from hf_diloco.protocol.schedule import TrainingSpec
+
+_TRANSFORMERS_SCHEDULE = re.compile(r"_get_(\w+?)(_schedule\w*|_lambda)")
+
+
+def describe_training(optimizer: Any, scheduler: Any, total_steps: int | None) -> TrainingSpec | None:
+    """Return the settings that are in effect, which a checkpoint may have changed, or None without an optimizer."""
+    groups = [group for group in getattr(optimizer, "param_groups", ()) if group["params"]]
+    if not groups:
+        return None
+    unwrapped = getattr(optimizer, "optimizer", optimizer)  # ZeRO wraps it
+    defaults = getattr(unwrapped, "defaults", {})
+    scheduler, steps_per_update = unwrap(scheduler)
+    scheduled_rates = _peak_rates(scheduler, groups) if num_steps(scheduler) is not None else ()
+    warmup_steps = declared_steps(scheduler, "num_warmup_steps", "warmup_num_steps") / steps_per_update
+    return TrainingSpec(
+        optimizer=_optimizer_name(unwrapped, defaults),
+        peak_rates=scheduled_rates or _distinct([defaults.get("lr")]),
+        weight_decays=_distinct(group.get("weight_decay") for group in groups),
+        scheduler=_scheduler_name(scheduler) if scheduled_rates else "",
+        warmup_steps=round(warmup_steps),
+        warmup_share=warmup_steps / total_steps if total_steps else 0.0,
+        is_decay_scalable=is_decay_scalable(optimizer),
+    )
+
+
+def _optimizer_name(optimizer: Any, defaults: dict[str, Any]) -> str:
+    name = type(optimizer).__name__
+    if "Adam" in name:  # machines may use fused, offloaded or 8-bit implementations
+        name = "Adam"
+    betas = ", ".join(f"{float(beta):g}" for beta in defaults.get("betas") or () if beta is not None)
+    return f"{name} with betas ({betas})" if betas else name
+
+
+def _peak_rates(scheduler: Any, groups: list[dict[str, Any]]) -> tuple[float, ...]:
+    return (
+        _distinct(group.get("max_lr") for group in groups)  # OneCycleLR
+        or _distinct(getattr(scheduler, "max_lrs", ()))  # CyclicLR and DeepSpeed
+        or _distinct(getattr(scheduler, "base_lrs", ()))
+        or _distinct(group.get("initial_lr") for group in groups)  # SequentialLR
+    )
+
+
+def _scheduler_name(scheduler: Any) -> str:
+    for function in getattr(scheduler, "lr_lambdas", ()):
+        name = getattr(getattr(function, "func", function), "__name__", "")
+        if found := _TRANSFORMERS_SCHEDULE.fullmatch(name):
+            return found[1]
+    return type(scheduler).__name__
+
+
+def _distinct(values: Iterable[Any]) -> tuple[float, ...]:
+    return tuple(sorted({float(value) for value in values if value is not None}, reverse=True))

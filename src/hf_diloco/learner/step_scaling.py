@@ -1,0 +1,57 @@
+"""Applies the run's schedule to the steps of the inner optimizer."""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+from hf_diloco.learner.warm_up import around_steps, change_rates, restore_rates
+from hf_diloco.learner.weight_decay import scale_weight_decay
+from hf_diloco.protocol.schedule import Schedule
+
+
+class StepScaling:
+    """Multiplies the learning rate and the weight decay by the factors of :attr:`schedule`.
+
+    They are only scaled inside ``optimizer.step``. Schedulers and checkpoints keep the script's values, so a learner
+    that resumes does not apply a factor twice.
+
+    Attributes:
+        schedule: The latest schedule from the syncer, advanced by the steps since.
+        learning_rate: The largest rate of the latest step, without the warm-up of a learner that joins late.
+    """
+
+    def __init__(self, optimizer: Any) -> None:
+        self.schedule = Schedule()
+        self.learning_rate: float | None = None
+        self._optimizer = optimizer
+        self._hooks = ExitStack()
+
+    def begin(self, decay_factor: float) -> None:
+        """Start scaling the optimizer's steps, with the decay factor that applies until the first schedule."""
+        self.schedule = Schedule(decay_factor=decay_factor)
+        optimizer = self._optimizer
+        if not hasattr(optimizer, "param_groups"):
+            return
+        self._hooks.callback(restore_rates, optimizer)  # the last step may have raised an exception
+        self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor))
+        self._hooks.callback(around_steps(optimizer, before=self._scale_rates, after=lambda: restore_rates(optimizer)))
+
+    def end(self) -> None:
+        """Stop scaling. Safe to call more than once."""
+        self._hooks.close()
+
+    def _scale_rates(self) -> None:
+        if (factor := self.schedule.rate_factor) != 1:
+            change_rates(self._optimizer, lambda rate: rate * factor)
+        rates = [group.get("lr") for group in self._optimizer.param_groups]
+        self.learning_rate = max((float(rate) for rate in rates if _is_reportable(rate)), default=None)
+
+
+def _is_reportable(rate: Any) -> bool:
+    if torch.is_tensor(rate) and not rate.is_cpu:  # reading it would wait for the device
+        return False
+    return rate is not None and math.isfinite(rate)

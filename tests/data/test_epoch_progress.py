@@ -1,0 +1,34 @@
+"""Tests for the learning rate schedule of a run by epochs when datasets come and go, or work is lost."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from hf_diloco.data.leases.epoch_progress import EpochProgress
+from hf_diloco.integrations.shared.progress import RunProgress
+from hf_diloco.protocol.data_records import DataSpec
+
+pytestmark = pytest.mark.fast
+
+
+def test_schedule_is_continuous_when_a_site_joins_and_leaves():
+    progress = EpochProgress()
+    progress.spread(["a"], {"a": 100}, 100)
+    progress.spread(["a", "b"], {"a": 30, "b": 90}, 190)
+    assert progress.share({"a": 30, "b": 90}) == pytest.approx(0.7)
+    assert progress.share({"a": 10, "b": 70}) == pytest.approx(0.8)
+    progress.spread(["a"], {"a": 10, "b": 70}, 190)
+    assert progress.share({"a": 10, "b": 70}) == pytest.approx(0.8)
+    assert progress.share({"a": 0, "b": 70}) == 1
+
+
+@pytest.mark.parametrize(("step", "is_old_tape", "expected"), [(730, False, 760), (400, False, 400), (400, True, 760)])
+def test_schedule_goes_back_only_after_a_large_loss(step, is_old_tape, expected):
+    spec = DataSpec("data", "random", 6400, 8, num_epochs=1)
+    feed = SimpleNamespace(
+        spec=spec, source=SimpleNamespace(spec=spec), progress=0, schedule_step=760, rewinds_schedule=not is_old_tape
+    )
+    progress = RunProgress(feed, is_at_start=False)
+    feed.schedule_step = step
+    progress.update()
+    assert progress.schedule_step == expected

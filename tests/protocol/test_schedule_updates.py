@@ -1,0 +1,80 @@
+"""Tests for when the syncer sends a new schedule, and for when a learner that has finished ends the run."""
+
+import pytest
+
+from hf_diloco import SyncerConfig
+from hf_diloco.protocol.messages import Hello, ScheduleApplied
+from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.ending import Ending
+from hf_diloco.protocol.syncer.member_states import Event
+from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.schedules import Schedules
+
+pytestmark = pytest.mark.fast
+
+HELLO = Hello(
+    incarnation="a", host="", shapes=(), constants_digest="", total_steps=1, num_shards=None, library_version="",
+    global_step=0, held=(),
+)  # fmt: skip
+
+
+def add_learners(members, *step_seconds):
+    for seconds in step_seconds:
+        member = Member(len(members), "a", [], steps=1, tokens=10, step_seconds=seconds, progressed_at=0.0)
+        member.transition(Event.START_SENT)
+        members[member.learner_id] = member
+    members.refresh(0.0)
+
+
+def start(**settings):
+    config = SyncerConfig(**settings)
+    members = Members(config)
+    schedules = Schedules(config, members)
+    assert schedules.join(0, HELLO, Schedule(), 0.0, 0.0) is None
+    return members, schedules
+
+
+def apply(schedules, progress=0.0):
+    message = schedules.review(0, progress, 0.0)
+    assert schedules.review(0, progress, 0.0) is None, "one is in flight"
+    schedules.acknowledge(0, ScheduleApplied(schedule=message.schedule, at_step=message.at_step))
+    return message.schedule
+
+
+def test_weight_decay_follows_the_working_learners():
+    members, schedules = start()
+    add_learners(members, 1, 1, 2, 2, 50)
+    assert apply(schedules).decay_factor == 0.5, "the slowest one does not count"
+    members[1].transition(Event.DISCONNECTS)
+    members[2].transition(Event.FINISHES)
+    members.refresh(0.0)
+    assert apply(schedules).decay_factor == pytest.approx(0.5**0.5)
+
+
+@pytest.mark.parametrize("expected_learners", [1, 2])
+def test_given_number_of_learners_fixes_the_weight_decay(expected_learners):
+    members, schedules = start(expected_learners=expected_learners)
+    add_learners(members, 1, 1, 1, 1)
+    assert schedules.review(0, 0.0, 0.0) is None
+
+
+def test_progress_is_sent_only_if_the_learner_would_mispredict_it():
+    members, schedules = start(total_tokens=1000)
+    add_learners(members, 1, 1)
+    assert apply(schedules, 0.02).progress_per_step == 0.02
+    members[0].steps, members[0].tokens = 20, 200
+    assert schedules.review(0, 0.4, 0.0) is None
+    assert apply(schedules, 0.3).progress == 0.3, "work was lost"
+
+
+@pytest.mark.parametrize(("share", "ends_at"), [(0.1, 3600), (0.99, 11)])
+def test_incomplete_run_waits_for_a_learner_that_restarts(share, ends_at):
+    members, _ = start()
+    add_learners(members, 1, 1)
+    members[0].transition(Event.FINISHES)
+    members[1].transition(Event.DISCONNECTS)
+    members.refresh(0.0)
+    ending = Ending(SyncerConfig(), members, "training", lambda member, now: share)
+    assert not ending.stop_stragglers(0.0)
+    assert not ending.begins_to_drain(ends_at - 2)
+    assert ending.begins_to_drain(ends_at)

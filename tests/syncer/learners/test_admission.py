@@ -1,0 +1,100 @@
+"""Tests for comparing a learner's length and optimizer with those of the run."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from transformers import get_scheduler
+
+import hf_diloco
+from hf_diloco import SyncerConfig
+from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.shared.training_spec import describe_training
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.data.distribution import Distribution
+from hf_diloco.syncer.history.extension import check_unit
+from hf_diloco.syncer.learners.admission import check_learner, difference_warning, stretch_of
+
+pytestmark = pytest.mark.fast
+
+
+def hello(
+    steps=1000, epochs=None, *, distributes=True, schedule="linear", warmup=100, kind=torch.optim.AdamW, **options
+):
+    groups = [{"params": [torch.ones(1)]}, {"params": [torch.ones(1)], "weight_decay": 0.0}]
+    optimizer = kind(groups, **{"lr": 3e-3, "weight_decay": 0.1, **options})
+    return Hello(
+        incarnation="a",
+        host="",
+        shapes=(("weight", (4, 4)),),
+        constants_digest="",
+        total_steps=steps,
+        steps_from_epochs=epochs is not None,
+        num_shards=None,
+        library_version=hf_diloco.__version__,
+        global_step=0,
+        held=(),
+        data=DataSpec("data", "random", 400, 8, num_epochs=epochs) if distributes else None,
+        training=describe_training(optimizer, schedule and get_scheduler(schedule, optimizer, warmup, steps), steps),
+    )
+
+
+def check(first, second, **settings):
+    run_spec = RunSpec.from_first(SyncerConfig(**settings), 0, first)
+    data = Distribution(run_spec, None, SimpleNamespace(record=lambda event: None))
+    data.join(0, first, has_started=False)
+    return check_learner(run_spec, data, 1, second)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "reason"),
+    [
+        ((20_000,), (150, 3), "epochs end after 150 steps, but the run has 20000. Set max_steps=20000"),
+        ((1000,), (1001,), "set to train 1001 steps, but the run has 1000"),
+        ((100, 2), (150, 3), "3 epochs, but the run trains 2. Pass --epochs 2 to `hf-diloco join`"),
+        ((100, 2), (100,), "sets a number of steps"),
+    ],
+)
+def test_other_length_is_refused_unless_tokens_set_it(first, second, reason):
+    assert reason in check(hello(*first), hello(*second)).rejection_reason
+    assert check(hello(*first), hello(*second), total_tokens=10**6).rejection_reason is None
+
+
+@pytest.mark.parametrize("warmup", [100, 34], ids=["same steps", "same ratio"])
+def test_other_batch_size_only_stretches_the_schedule(warmup):
+    first, second = hello(1000, 2, distributes=False), hello(334, 2, distributes=False, warmup=warmup)
+    admission = check(first, second)
+    assert (admission.rejection_reason, admission.differences) == (None, ())
+    assert stretch_of(RunSpec.from_first(SyncerConfig(), 0, first), second) == 0.334
+
+
+@pytest.mark.parametrize(
+    ("change", "factors", "says"),
+    [
+        ({"lr": 5e-4}, (6, 1), "rate of learner 1 is 0.0005, but the run's is 0.003. The learner uses the run's"),
+        ({"weight_decay": 0.2}, (1, 0.5), "decay of learner 1 is 0.2, but the run's is 0.1. The learner uses"),
+        ({"weight_decay": 0.0}, (1, 1), "is 0, but the run's is 0.1. The learner keeps its own"),
+        ({"schedule": "cosine"}, (1, 1), "is cosine, but the run's is linear. The learner keeps"),
+        ({"schedule": None, "lr": 1.0}, (1, 1), "is 1, but the run's is 0.003. The learner keeps"),
+        ({"warmup": 0}, (1, 1), "is 0 steps, but the run's is 100 steps"),
+        ({"kind": torch.optim.SGD, "lr": 0.1}, (1, 1), "is SGD, but the run's is Adam with betas (0.9, 0.999)"),
+    ],
+)
+def test_other_optimizer_settings_are_adopted_or_reported(change, factors, says):
+    admission = check(hello(), hello(**change))
+    assert admission.adaptation[:2] == pytest.approx(factors)
+    assert says in " ".join(difference_warning(1, difference) for difference in admission.differences)
+
+
+def test_length_keeps_its_unit():
+    with pytest.raises(ConfigError, match="--total-steps and --total-tokens both set"):
+        check_unit(None, SyncerConfig(total_steps=1, total_tokens=1), None)
+    with pytest.raises(ConfigError, match="with --total-steps instead of --epochs"):
+        check_unit(RunSpec.from_first(SyncerConfig(), 0, hello()), SyncerConfig(), 2)
+
+
+def test_former_method_still_checks_a_learner():
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        assert "5 steps" in RunSpec.from_first(SyncerConfig(), 0, hello()).objection(hello(5))
