@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 import shlex
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -190,3 +191,12 @@ def test_skypilot_restarts_the_syncer_only_if_that_may_help(codes, num_starts, c
     stand_ins = f"codes=({codes}); sleep() {{ :; }}; hf-diloco() {{ echo start; return ${{codes[index++]}}; }}\n"
     done = subprocess.run(["bash", "-c", stand_ins + script], capture_output=True, text=True, check=False)
     assert (done.stdout.count("start"), done.returncode) == (num_starts, code)
+
+
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
+def test_systemd_accepts_the_syncer_unit():
+    unit = EXAMPLES / "cluster" / "systemd" / "hf-diloco-syncer.service"
+    result = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert unit.name not in result.stderr  # an unknown key or a bad value is only a warning
+    assert [call[:2] for call in commands_in(unit)] == [["hf-diloco", "syncer"]]

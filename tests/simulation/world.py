@@ -148,7 +148,7 @@ class Run:
     def _adopts_epochs(self, error: Exception) -> bool:
         """Follow the advice of a run that has continued from a checkpoint from before its extension."""
         found = re.search(r"epochs, but the run trains (\d+)", str(error))
-        if is_expected := bool(found) and self.has_had("roll_back", "restore", "branch"):
+        if is_expected := bool(found) and self.has_had("restore", "branch"):
             self.job.num_epochs = int(found[1])
         return is_expected
 

@@ -12,10 +12,11 @@ from made_up_run import MadeUpRun
 from stored_runs import contents, unpack
 
 from hf_diloco import SyncerConfig
+from hf_diloco.cli.reset import reset
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.mirror import background
-from hf_diloco.storage.mirror.ownership import owner_path
+from hf_diloco.storage.mirror.ownership import Owner, owner_path
 from hf_diloco.storage.mirror.store import Store, checksum_of
 from hf_diloco.storage.mirror.upload import MirrorTakenError, Uploader
 from hf_diloco.storage.run_directory import RunDirectory
@@ -223,13 +224,24 @@ def test_copy_of_the_directory_writes_only_to_a_mirror_of_its_own(run, tmp_path)
     assert upload(run, Store(run.url)) == []
 
 
+def test_remount_on_another_host_is_told_from_a_copy_at_the_same_path(run, tmp_path, monkeypatch):
+    owner = Owner.load(run.directory)
+    owner.location = owner.location._replace(host="previous-pod", inode=-1)
+    owner.save(run.directory)
+    assert upload(run, Store(run.url)) == []
+    shutil.copytree(run.directory.path.rename(tmp_path / "original"), run.directory.path)
+    monkeypatch.setattr("socket.gethostname", lambda: "another-node")
+    with pytest.raises(MirrorTakenError, match="reset mirror-owner"):
+        upload(run, Store(run.url))
+
+
 def test_directory_keeps_its_mirror_when_it_is_rescheduled_renamed_or_declared_moved(run, tmp_path, monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "another-node")
     assert upload(run, Store(run.url)) == []
     run.directory = RunDirectory(run.directory.path.rename(tmp_path / "renamed"))
     assert upload(run, Store(run.url)) == []
     run.directory = RunDirectory(shutil.copytree(run.directory.path, tmp_path / "moved"))
-    owner_path(run.directory).unlink()
+    reset("mirror-owner", run.directory.path)
     assert upload(run, Store(run.url)) == []
     assert restore(run, tmp_path / "new") == 18
 

@@ -8,6 +8,7 @@ from children import wait_until
 from stored_world import StoredWorld
 
 from hf_diloco import SyncerConfig
+from hf_diloco.cli.reset import reset
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.syncer.service import Syncer
@@ -55,6 +56,18 @@ def test_resume_changes_the_length(tmp_path):
     assert (world.syncer.status()["state"], world.syncer.status()["outer_step"]) == ("finished", step + 20)
 
 
+def test_rollback_keeps_the_current_length(tmp_path):
+    world = start(tmp_path, keep_checkpoints=10)
+    stop(world)
+    world.resume({"total_steps": 200_000})
+    world.start_learner(0, steps=200_000)
+    world.await_merges()
+    stop(world)
+    world.resume({"total_steps": None}, go_back_to=0)
+    world.stop_syncer()
+    assert (world.syncer.status()["outer_step"], world.syncer.status()["total_steps"]) == (0, 200_000)
+
+
 def test_repeated_command_does_not_repeat_the_rollback(tmp_path):
     world = start(tmp_path)
     for expected in (0, None):
@@ -67,7 +80,7 @@ def test_repeated_command_does_not_repeat_the_rollback(tmp_path):
     assert world.syncer.status()["syncer_restarts"] == 0, "a planned resume is not a restart"
     world.await_warning("already rolled back to step 0")
     stop(world)
-    world.directory.last_rollback.unlink()
+    reset("last-rollback", world.directory.path)
     world.resume(go_back_to=0)
     assert world.tape("recovered")[-1]["outer_step"] == 0
     world.stop_syncer()

@@ -54,6 +54,7 @@ COMMANDS: dict[str, dict[str, Any]] = {
     "status": {"no_args_is_help": True},
     "stop": {"no_args_is_help": True},
     "evict": {"no_args_is_help": True},
+    "reset": {"no_args_is_help": True},
     "branch": {"no_args_is_help": True},
     "report": {"no_args_is_help": True},
     "doctor": {},
@@ -107,6 +108,6 @@ def _about(
 
     Exit codes: 0 for success, 1 for a failure or an unfinished `launch` or `join`, 2 for an invalid option or setting,
     and 78 if a learner failed in a way that a restart cannot fix. `guard` passes on the code of its command, or exits
-    with 137 if the learner was killed before it had saved. `join`, `guard` and `shard` have options that set further
-    codes. docs/troubleshooting.md lists the codes of each command.
+    with 137 if the learner was killed before it had saved. `join`, `syncer`, `guard` and `shard` have options that set
+    further codes. docs/troubleshooting.md lists the codes of each command.
     """

@@ -10,7 +10,7 @@ from typer.core import TyperCommand, TyperGroup
 COMMAND_GROUPS = {
     "Train": ("launch", "syncer", "join"),
     "Prepare": ("plan", "doctor", "token"),
-    "Watch and manage a run": ("status", "report", "export", "stop", "branch", "evict"),
+    "Watch and manage a run": ("status", "report", "export", "stop", "branch", "evict", "reset"),
     "Run under a cluster scheduler": ("guard", "shard"),
     "Study failures": ("simulate", "chaos", "replay"),
 }

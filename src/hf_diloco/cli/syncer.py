@@ -74,11 +74,14 @@ def syncer(
             help="Set or change the run's epochs. Learners need the same number, as in the printed command.",
         ),
     ] = None,
+    stopped_exit_code: Annotated[
+        int, typer.Option(metavar="CODE", min=0, max=125, help="Exit code after a graceful stop before the run's end.")
+    ] = 1,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
-    the current model and exits with code 1.
+    the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.
@@ -129,7 +132,7 @@ def syncer(
                 on_loaded=while_loading.close,
             )
     if not finished:
-        raise typer.Exit(1)
+        raise typer.Exit(stopped_exit_code)
 
 
 def _serve(

@@ -37,7 +37,9 @@ def last_rollback(directory: RunDirectory) -> Rollback:
     try:
         return msgspec.json.decode(path.read_bytes(), type=Rollback) if path.exists() else Rollback()
     except (OSError, msgspec.DecodeError) as error:
-        raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and omit --rollback-to.") from error
+        raise DiLoCoError(
+            f"{path} cannot be read: {error}. Run `hf-diloco reset last-rollback RUN_DIR`, and omit --rollback-to."
+        ) from error
 
 
 def is_hourly_due(directory: RunDirectory, window_seconds: float) -> bool:

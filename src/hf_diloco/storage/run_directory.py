@@ -64,6 +64,7 @@ class RunDirectory:
         self.last_rollback = self.path / "rollback.json"  # while it exists, that rollback is not repeated
         self.mirror_position = self.path / "mirror.json"  # the last upload to the mirror
         self.epochs = self.path / "epochs"  # the value of --epochs
+        self.run_id = self.path / "run-id"
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
         self.token = self.path / "token"
@@ -94,7 +95,7 @@ class RunDirectory:
 
     def _create(self) -> None:
         own = [self.checkpoints, self.logs, self._lock, self.token, self.certificate, self.tape, self.format]
-        own += [self.status, self.address, self.advertised, self.mirror_position, self.path / "run-id"]
+        own += [self.status, self.address, self.advertised, self.mirror_position, self.run_id]
         own += [self.path, *self.path.parents]
         self._created = [path for path in own if not path.exists()]
         try:
@@ -295,10 +296,9 @@ class RunDirectory:
 
     def read_or_make_run_id(self) -> str:
         """Return the random identifier of the run in this directory, creating it if needed."""
-        path = self.path / "run-id"
-        if not path.exists():
-            write_whole(path, secrets.token_hex(8) + "\n")
-        return path.read_text(encoding="utf-8").strip()
+        if not self.run_id.exists():
+            write_whole(self.run_id, secrets.token_hex(8) + "\n")
+        return self.run_id.read_text(encoding="utf-8").strip()
 
     def read_or_make_token(self, *, tls: bool = True) -> str:
         """Return the run's auth token, creating it if needed.

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from hf_diloco.errors import DiLoCoError
+from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.mirror.store import Manifest, Position, Store
 from hf_diloco.storage.run_directory import RunDirectory
@@ -30,19 +30,24 @@ class Location(NamedTuple):
     host: str
     path: str
     inode: int
+    changed_ns: int = 0  # the ctime of a file that is written once; unlike the mtime, no copy can preserve it
 
     @classmethod
     def of(cls, directory: RunDirectory) -> Location:
         """Return the current location of a directory."""
-        return cls(socket.gethostname(), str(directory.path.resolve()), directory.path.stat().st_ino)
+        changed_ns = directory.run_id.stat().st_ctime_ns if directory.run_id.exists() else 0
+        return cls(socket.gethostname(), str(directory.path.resolve()), directory.path.stat().st_ino, changed_ns)
 
     def is_same_directory(self, other: Location) -> bool:
-        """Return whether at most one property differs.
+        """Return whether at most one of host, path and inode differs, or the same files are at the same path.
 
         A rescheduled job has another host, a renamed directory another path, and some network file systems assign
-        new inodes at every mount. A copy has another inode, and also another host or path.
+        new inodes at every mount. A copy has another inode, and also another host or path. A snapshot of the whole
+        volume cannot be told from its original.
         """
-        return sum(mine != theirs for mine, theirs in zip(self, other, strict=True)) <= 1
+        if self.changed_ns and (self.path, self.changed_ns) == (other.path, other.changed_ns):
+            return True
+        return (self.host != other.host) + (self.path != other.path) + (self.inode != other.inode) <= 1
 
 
 class Owner(msgspec.Struct):
@@ -80,7 +85,8 @@ def register_owner(store: Store, directory: RunDirectory) -> Owner:
             raise MirrorTakenError(
                 f"{directory.path} is a copy of {stored.location.path} on {stored.location.host}, so it does not "
                 f"write to the mirror {store.url}. Restart it with a new --mirror, or with --mirror '' for none. If "
-                f"the run has moved and the original is no longer used, delete {owner_path(directory)} and restart."
+                "the run has moved and the original is no longer used, stop it and run `hf-diloco reset mirror-owner "
+                "RUN_DIR`."
             )
         directory.mirror_position.unlink(missing_ok=True)  # the original's generation
     if stored is not None and stored.mirror == store.normalized_url:
@@ -90,6 +96,15 @@ def register_owner(store: Store, directory: RunDirectory) -> Owner:
     if owner != stored:
         owner.save(directory)
     return owner
+
+
+def declare_moved(directory: RunDirectory) -> None:
+    """Record that a directory is the original at a new place. The mirror still refuses it if it is outdated."""
+    owner = Owner.load(directory)
+    if owner is None:
+        raise ConfigError(f"{directory.path} has never used a mirror. Resume the run with --mirror to give it one.")
+    owner.location = Location.of(directory)
+    owner.save(directory)
 
 
 def claim_mirror(store: Store, directory: RunDirectory) -> Position:

@@ -108,7 +108,10 @@ class Uploader:
                 self.store.write(key, sources[key])
                 self._uploaded.add(key)
         if lacking := self._lacking(position, sources):
-            raise DiLoCoError(f"The mirror {self.store.url} accepted {lacking[0]}, but does not hold it.")
+            raise DiLoCoError(
+                f"The mirror {self.store.url} accepted {lacking[0]}, but does not list it with the right size. Check "
+                "that the store has free space and that nothing else deletes from it, or resume with another --mirror."
+            )
 
     def _lacking(self, position: Position, sources: dict[str, Path]) -> list[str]:
         sizes = self.store.stored_files(position)

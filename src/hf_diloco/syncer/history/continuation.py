@@ -21,6 +21,7 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, latest_run
 from hf_diloco.storage.tape_parts import whole_bytes
 from hf_diloco.syncer.data.distribution import replay_data
+from hf_diloco.syncer.history.extension import with_length_of
 from hf_diloco.syncer.status.accounting import Ledger
 
 # Learners ignore versions below those that they hold, and the lost host may have restarted its syncer any number of
@@ -95,6 +96,8 @@ def _with_fork(ancestry: Ancestry, fork: Fork) -> Ancestry:
 def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, skips_data: bool) -> SavedRun:
     """Return the base that undoes everything after ``target``. It expects no learner, because all must restart.
 
+    The run keeps its current length, which is the one that the scripts of its learners ask for.
+
     Raises:
         ConfigError: ``skips_data`` is set, but the syncer does not distribute the run's data.
     """
@@ -115,7 +118,8 @@ def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, 
         tokens_undone=max(reached.ledger.tokens_merged - kept.ledger.tokens_merged, 0),
     )
     history = replace(history, known_learners=set(), gone_learners=set())
-    return _as_base(kept.checkpoint(), history, _with_fork(history.ancestry, fork), _tape_end(directory, latest))
+    base = kept.checkpoint().with_spec(with_length_of(target.run_spec, latest.run_spec))
+    return _as_base(base, history, _with_fork(history.ancestry, fork), _tape_end(directory, latest))
 
 
 def restored(directory: RunDirectory, saved: SavedRun, generation: int) -> SavedRun:

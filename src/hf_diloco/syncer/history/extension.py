@@ -79,6 +79,12 @@ def with_steps(run_spec: RunSpec, total_steps: int, *, is_explicit: bool = False
     return replace(run_spec, config=replace(run_spec.config, total_steps=total_steps), hello=first)
 
 
+def with_length_of(run_spec: RunSpec, later: RunSpec) -> RunSpec:
+    """Return a run's description with the length of a later description of the same run."""
+    config = replace(run_spec.config, total_steps=later.config.total_steps, total_tokens=later.config.total_tokens)
+    return replace(run_spec, config=config, hello=later.hello)
+
+
 def with_epochs(run_spec: RunSpec, num_epochs: float) -> RunSpec:
     """Return the description of a run by epochs with another number of epochs."""
     first, length = run_spec.hello, run_spec.config.total_steps

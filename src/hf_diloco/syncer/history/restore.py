@@ -80,7 +80,10 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
         raise UnsupportedError(f"The run in {store.url} has format {manifest.format}. Upgrade hf-diloco to restore it.")
     model = {f"model/{name}": checksum for name, checksum in manifest.model.items()}
     if not all((staging / name).resolve().is_relative_to(staging.resolve()) for name in (*manifest.files, *model)):
-        raise DiLoCoError(f"{store.url}/{position.key} names a file outside the run directory.")
+        raise DiLoCoError(
+            f"{store.url}/{position.key} names a file outside the run directory, so no syncer has written it. Check "
+            "who can write to the mirror. To restore the previous copy, remove that manifest from the mirror."
+        )
     logger.warning("Restoring step %d from the mirror %s.", manifest.outer_step, store.url)
     wanted = {}
     log_at = time.monotonic() + _LOG_EVERY_SECONDS

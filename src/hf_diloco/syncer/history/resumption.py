@@ -81,7 +81,7 @@ class Resumption:
         if pending is None and last.number and last.outer_step == go_back_to and (last.skips_data or not skip_data):
             self.warnings.append(
                 f"The run was already rolled back to step {go_back_to:,}, so it resumes from its last merge. To roll "
-                f"back to the same step again, first delete {self._directory.last_rollback}."
+                "back to the same step again, stop it and run `hf-diloco reset last-rollback RUN_DIR`."
             )
             return None
         return Rollback(go_back_to, skip_data)
