@@ -53,7 +53,7 @@ class SyncerUnreachableError(JoinError, ConnectionError):
 class UndeliveredWorkError(SyncerUnreachableError):
     """The learner has finished training, but the syncer did not return in time to merge its last steps."""
 
-    exit_code = 75
+    exit_code = 74
 
 
 class AuthenticationError(JoinError, PermissionError):

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any
 
 from hf_diloco._deprecated import renamed_arguments
-from hf_diloco.errors import ConfigError, JoinError
+from hf_diloco.errors import ConfigError, JoinError, OtherRankError
 from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
@@ -50,13 +50,13 @@ def run(target: Target) -> None:
         raise
     except Exception as error:
         lifecycle.report_failure(error)  # the launcher may kill this rank before its exit handlers have finished
-        if isinstance(error, JoinError):
+        if isinstance(error, JoinError | OtherRankError):
             sys.excepthook = _print_without_traceback
         raise
 
 
 def _print_without_traceback(kind: type[BaseException], error: BaseException, _: TracebackType | None) -> None:
-    """Print an error of the run, such as an eviction. Its cause is not in the script, so a traceback only hides it."""
+    """Print an error whose cause is outside this process, such as an eviction. A traceback would only hide it."""
     print(f"\n{kind.__name__}: {error}", file=sys.stderr, flush=True)  # a progress bar may have left its line open
 
 

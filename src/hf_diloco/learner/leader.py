@@ -178,6 +178,9 @@ class Leader(Rank):
         continued = exchange.progress.continued
         if continued is None:
             check_healed(exchange, self._parameters)
+        else:
+            num_steps = exchange.progress.unmerged_steps()
+            logger.warning("[learner %d] brings %d unmerged steps from its checkpoint", self.learner_id, num_steps)
         if self._data_spec is not None and self.data_plan is not None:
             files = self.data_plan.spec.shards
             if files is not None and files.version == 1 and exchange.with_content_keys is not None:

@@ -48,6 +48,8 @@ def main() -> None:
         launch.main()
     except BaseException as error:
         _report_killed_ranks(error.__context__ if isinstance(error, SystemExit) else error)
+        if lifecycle.find_cause(lifecycle.read(os.environ.get(lifecycle.VARIABLE, ""))).is_of_run:
+            sys.exit(1)  # rank 0 has printed all that there is to know
         raise
 
 

@@ -15,7 +15,7 @@ import traceback
 from pathlib import Path
 from typing import NamedTuple
 
-from hf_diloco.errors import OtherRankError
+from hf_diloco.errors import JoinError, OtherRankError
 from hf_diloco.processes.output import LOST_PEER
 
 _MAX_LINE_LENGTH = 1000
@@ -41,6 +41,7 @@ class Cause(NamedTuple):
     relevance: int = Relevance.UNKNOWN
     summary: str = ""  # one line
     traceback: str = ""
+    is_of_run: bool = False  # a refusal or a lost syncer, which no line of the script has caused
 
 
 def exception_cause(error: BaseException) -> Cause:
@@ -57,6 +58,8 @@ def exception_cause(error: BaseException) -> Cause:
         summary = f"Rank {os.environ['RANK']} raised {summary}"
     if path := _file_on_full_disk():
         summary += f" (no space is left on the disk of {path})"
+    if isinstance(error, JoinError):
+        return Cause(relevance, summary, "\n".join(message), is_of_run=True)
     frames = "".join(traceback.format_tb(error.__traceback__)).splitlines()
     lines = ["Traceback (most recent call last):", *_shortened(frames, _FIRST_FRAME_LINES, _LAST_FRAME_LINES)]
     lines += _shortened(message, _MAX_MESSAGE_LINES // 2, _MAX_MESSAGE_LINES // 2)

@@ -18,6 +18,7 @@ class Watchdog:
     A learner hangs if none of its ranks sends a heartbeat and its processes neither compute nor move data. One working
     process is enough, because the others may be waiting for it to load a batch, compile a kernel or save a checkpoint.
     The watchdog sends a heartbeat for such a process, which rank 0 passes on to the syncer.
+    An endless loop that keeps Python busy counts as progress, so it is not detected.
 
     Args:
         events: The path of the lifecycle file.

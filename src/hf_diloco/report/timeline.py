@@ -294,6 +294,8 @@ class Timeline:
         learner = self._learner(event.learner_id)
         if learner.state in ("recovering", "training"):
             self._on_lost(learner, now, "its connection was replaced")
+        for name, num_tokens in event.saved_tokens.items():
+            self._processes[name].trained = max(self._processes[name].trained, num_tokens)
         is_same = learner.process == event.incarnation
         if learner.process and not is_same:
             previous = self._processes[learner.process]
@@ -304,7 +306,7 @@ class Timeline:
                 self.incidents[-1].noticed_seconds = None  # there was no syncer to detect it
         if incident := learner.incident:
             incident.back_seconds = now - incident.at
-            if incident.what is IncidentKind.DIED and is_same:
+            if incident.what is IncidentKind.DIED and is_same and not event.continues_checkpoint:
                 incident.what = IncidentKind.DISCONNECTED
             if incident.what is IncidentKind.LEFT:
                 self.incidents.append(incident)

@@ -36,6 +36,9 @@ from hf_diloco.storage.tape_parts import tape_exists
 logger = logging.getLogger(__name__)
 
 _HEARTBEAT_WAIT_SECONDS = 3.0  # a live syncer writes its status every second
+_LOCKED = (errno.EWOULDBLOCK, errno.EACCES)
+_NUM_LOCK_ATTEMPTS = 4  # `is_in_use` holds the lock for an instant
+_LOCK_RETRY_SECONDS = 0.05
 
 
 class RunDirectory:
@@ -158,29 +161,34 @@ class RunDirectory:
 
     def is_in_use(self) -> bool:
         """Return whether a syncer is using the directory."""
-        try:
-            descriptor = os.open(self._lock, os.O_RDWR | os.O_CLOEXEC)
-        except FileNotFoundError:
+        if not self._lock.exists():
             return False
-        try:
-            if not self._acquire(descriptor):
-                return True
-            with contextlib.suppress(OSError):  # the file system may not support locks
-                fcntl.flock(descriptor, fcntl.LOCK_UN)
-            return False
-        finally:
-            os.close(descriptor)
+        with self._lock.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                fcntl.flock(file, fcntl.LOCK_UN)
+            except OSError as error:
+                return error.errno in _LOCKED or self._has_heartbeat()
+        return self._is_used_by_other_host()
 
     def _acquire(self, descriptor: int) -> bool:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
-                return False
-            logger.warning("%s cannot be locked (%s). Do not start two syncers in it at once.", self.path, error)
-            return not self._has_heartbeat()
+        for _ in range(_NUM_LOCK_ATTEMPTS):
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                if error.errno not in _LOCKED:
+                    logger.warning(
+                        "%s cannot be locked (%s). Do not start two syncers in it at once.", self.path, error
+                    )
+                    return not self._has_heartbeat()
+                time.sleep(_LOCK_RETRY_SECONDS)
+            else:
+                return not self._is_used_by_other_host()
+        return False
+
+    def _is_used_by_other_host(self) -> bool:
         # Some shared file systems enforce a lock only within one node.
-        return self.load_status().host in (None, socket.gethostname()) or not self._has_heartbeat()
+        return self.load_status().host not in (None, socket.gethostname()) and self._has_heartbeat()
 
     def _has_heartbeat(self) -> bool:
         """Return whether another syncer is still updating the status file.

@@ -115,7 +115,11 @@ class LoopCheckpoints:
         return state
 
     def protect(self, accelerator: Accelerator, member: Membership) -> None:
-        """Move this learner's states that a rollback has discarded, and later ones of another run, after joining."""
+        """Move this learner's states that a rollback has discarded, and later ones of another run, after joining.
+
+        The script names its checkpoints, so only those beside the loaded one, or with automatic names, are found. A
+        loaded checkpoint of another run stays where the script may delete it.
+        """
         self._ancestry = member.learner.ancestry
         loaded = self._latest[0] if self._latest else None
         directory = loaded.parent if loaded else _automatic_directory(accelerator)

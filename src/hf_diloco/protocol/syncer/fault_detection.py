@@ -6,6 +6,8 @@ with the other updates of that round, which were trained at the same learning ra
 
 The response escalates. A rejection loses nothing, because the learner's next update includes the same steps. A reset
 discards the learner's unmerged steps, whose data is trained again. A learner is excluded if resets do not help.
+
+Steps that are less than about 4 times too large go unnoticed, and so does a fault in half of the learners.
 """
 
 from __future__ import annotations
