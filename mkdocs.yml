@@ -21,7 +21,7 @@ nav:
   - Tutorials: [quickstart.md, pretraining.md]
   - Guides to scripts and data: [from-ddp.md, trainer.md, accelerate.md, frameworks.md, data.md, bad-data.md]
   - Guides to deployment: [launch.md, gpu.md, plan.md, shards.md, transports.md, security.md]
-  - Guides to running a job: [monitoring.md, recovery.md, operations.md, mirror.md, tuning.md, performance.md, troubleshooting.md, simulate.md, chaos.md]
+  - Guides to running a job: [monitoring.md, recovery.md, operations.md, tuning.md, performance.md, troubleshooting.md, simulate.md, chaos.md]
   - Concepts: [architecture.md, algorithm.md, extending.md, differences.md]
   - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md, support.md, quality.md, benchmarks.md]
   - Upgrade or contribute: [CHANGELOG.md, CONTRIBUTING.md]

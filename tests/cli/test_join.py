@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 import signal
 import socket
 import sys
@@ -13,6 +14,7 @@ from launches import TRAIN
 from hf_diloco.storage.run_directory import RunDirectory
 
 CLI = [sys.executable, "-m", "hf_diloco.cli.main"]
+RESUMABLE = TRAIN.with_name("resumable.py")
 # This script is killed on its first start, and then waits for the file `exit`.
 STAND_IN = """
 import os, pathlib, sys, time
@@ -97,6 +99,75 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     assert " INFO " not in syncer.log.read_text()
     assert "Learner 0 connected" in (tmp_path / "my run/logs/syncer.log").read_text()
     assert (RunDirectory(tmp_path / "my run").model / "model.safetensors").exists()
+
+
+def logged_steps(directory, learner_id):
+    """Return the learning rate and the examples of each step that `resumable.py` has taken."""
+    path = directory / f"steps-{learner_id}"
+    return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+
+
+def train_more(directory, learners, num_steps=25):
+    goals = {who: len(logged_steps(directory, who)) + num_steps for who in range(len(learners))}
+
+    def has_trained():
+        assert all(learner.running() for learner in learners), [learner.tail() for learner in learners]
+        return all(len(logged_steps(directory, who)) >= goal for who, goal in goals.items())
+
+    wait_until(has_trained, f"{num_steps} more steps", 300)
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+def test_stop_loses_nothing_across_a_new_rate_token_and_learner(start, hf_diloco, tmp_path):
+    run = RunDirectory(tmp_path / "my run")
+    tokens = set()
+    for num_learners, options, rate in ((1, [], 1e-4), (2, ["--lr-scale", 0.5], 5e-5)):
+        syncer, join = start_syncer(start, *options)
+        tokens.add(run.token.read_text())
+        learners = [start(*join, RESUMABLE, forks=True) for _ in range(num_learners)]
+        train_more(tmp_path, learners)
+        assert "First stop the run" in hf_diloco("reset", "token", run.path)[2]
+        assert hf_diloco("stop", run.path)[0] == 0
+        assert syncer.wait() == 1
+        for who, learner in enumerate(learners):
+            assert learner.wait() == 1
+            assert "To rejoin the run" in learner.tail()
+            assert float(logged_steps(tmp_path, who)[-1][0]) == pytest.approx(rate)
+        assert hf_diloco("reset", "token", run.path)[0] == 0
+    examples = [example for who in (0, 1) for step in logged_steps(tmp_path, who) for example in step[1:]]
+    status = run.load_status()
+    assert status.tokens == (len(examples), 0, 0, 0)
+    assert status.coverage[0].num_trained == len(set(examples)) == len(examples)
+    assert len(tokens) == 2
+
+
+@pytest.mark.distributed
+@pytest.mark.long
+def test_replaced_token_and_eviction_are_explained_without_a_traceback(start, hf_diloco, tmp_path):
+    run = RunDirectory(tmp_path / "my run")
+    syncer, join = start_syncer(start)
+    old_token = shutil.copy(run.token, tmp_path / "old")
+    locked_out = start(*join[:2], "--token-file", old_token, "--max-restarts", 0, RESUMABLE, forks=True)
+    train_more(tmp_path, [locked_out], 3)
+    syncer.signal(signal.SIGTERM)
+    syncer.wait()
+    train_more(tmp_path, [locked_out], 10)
+    assert hf_diloco("reset", "token", run.path)[0] == 0
+    start_syncer(start)
+    assert locked_out.wait() == 1
+    assert "does not accept this learner's token" in locked_out.tail()
+
+    num_saved = 2 * len(logged_steps(tmp_path, 0))
+    evicted = start(*join, RESUMABLE, forks=True)
+    printed(evicted, r"brings (\d+) unmerged steps")
+    wait_until(lambda: run.load_status().tokens.merged >= num_saved, "the merge of the checkpoint")
+    assert (run.load_status().tokens.lost, run.load_status().coverage[0].num_repeated) == (0, 0)
+    assert hf_diloco("evict", run.path, 0)[0] == 0
+    assert evicted.wait() == 78
+    assert "Learner 0 is evicted" in evicted.tail()
+    assert "Traceback" not in locked_out.log.read_text() + evicted.log.read_text()
+    assert list(tmp_path.glob("out/learner-0/_gone-back/checkpoint-*"))
 
 
 @pytest.mark.distributed

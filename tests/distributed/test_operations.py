@@ -23,22 +23,21 @@ from hf_diloco.storage.run_directory import RunDirectory
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 PAGE = Path(__file__).parents[2] / "docs" / "operations.md"
-MIRROR_PAGE = PAGE.with_name("mirror.md")
 SCRIPT = Path(__file__).with_name("train_gated.py")
 SIZE = 400
 SETTINGS = {"script": SCRIPT, "expected_learners": 2, "num_fragments": 2, "sync_every": 4, "link_timeout_seconds": 60}
 
 
-def documented(pattern, page=PAGE):
+def documented(pattern):
     """Return the page's only command line that matches, without its comment."""
-    blocks = "".join(re.findall(r"```bash\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL))
+    blocks = "".join(re.findall(r"```bash\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL))
     (line,) = {line.partition("  #")[0].strip() for line in blocks.splitlines() if re.search(pattern, line)}
     return line
 
 
-def flags(pattern, page=PAGE):
+def flags(pattern):
     """Return the options that a documented `hf-diloco syncer` command has after its address and directory."""
-    words = shlex.split(documented(pattern, page))
+    words = shlex.split(documented(pattern))
     assert words[:6] == ["hf-diloco", "syncer", "--listen", "0.0.0.0:29600", "--run-dir", "run"]
     return words[6:]
 
@@ -81,12 +80,12 @@ def finish(run, learners):
 
 
 def test_run_finishes_from_s3_after_the_syncers_directory_is_deleted(start_run, tmp_path, monkeypatch):
-    words = shlex.split(documented("token create", MIRROR_PAGE))
+    words = shlex.split(documented("token create"))
     create = Process([sys.executable, *SYNCER, *words[1:]], tmp_path / "token.log", directory=tmp_path)
     assert create.wait() == 0, create.tail()
-    name, _, secret = documented("^export", MIRROR_PAGE).removeprefix("export ").partition("=")
+    name, _, secret = documented("^export").removeprefix("export ").partition("=")
     monkeypatch.setenv(name, str(tmp_path / secret))
-    option, url = flags("--mirror", MIRROR_PAGE)
+    option, url = flags("--mirror")
     assert option == "--mirror"
 
     with s3_server(tmp_path / "s3", url.split("/")[2]) as server:
