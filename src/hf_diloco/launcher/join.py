@@ -232,14 +232,13 @@ class JoinedLearner:
         try:
             while worker.exit_code is None and not self._num_stop_requests:
                 wait_for_exit([worker])
-                if self._run_is_over():
+                is_locked_out = self._token_error is not None and child.poll() is not None
+                if self._run_is_over() or is_locked_out:
                     worker.disable_restarts()
                 text = worker.check()
                 echo(output.read())
                 if text:
                     reporter.message(text, worker.style)
-                if worker.awaits_restart and self._token_error is not None:
-                    worker.disable_restarts()
                 if worker.awaits_restart and self._syncer_is_gone():
                     worker.disable_restarts()
                     reporter.message("Not restarting: the syncer no longer responds. The run may have ended.", "red")

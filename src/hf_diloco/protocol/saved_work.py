@@ -4,6 +4,9 @@ A learner that is cut off from the syncer keeps training, and its checkpoints th
 process that resumes from one offers the steps in its ``Hello``. If the syncer accepts, the process *continues* the one
 that saved them: it takes over its id, counters and data records, and keeps its parameters like a diverged learner.
 The run then sees the old process reconnect, so the usual rules merge and count each step once.
+
+With several ranks or on an accelerator, a step is counted one boundary late. The last step of a checkpoint is then
+merged without being counted, and its examples are trained again.
 """
 
 from __future__ import annotations
