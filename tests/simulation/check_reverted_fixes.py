@@ -69,6 +69,10 @@ REVERTS = {
         "summary: the restored run hides",
         Edit("launcher/outcome.py", "elif _has_lost_planned_tokens(status):", "elif False:"),
     ),
+    "a restart discards the steps of an outage": (
+        "saved steps:",
+        Edit("learner/leader.py", "WorkRecord.parse(work_record)", "None"),
+    ),
     "the report counts undone steps": (
         "report:",
         Edit("report/timeline.py", "merged + corrections.merged", "merged"),
