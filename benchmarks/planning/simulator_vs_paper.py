@@ -4,6 +4,9 @@
 
 Each cell shows the simulated value and the paper's. The paper does not publish failure durations, so `FAILURES` was
 fitted to its Table 1, and `SCAVENGED_LINE_GBITS` to its data-parallel scavenging results.
+
+The fragments, the interval and the overlap for Table 13 were fitted too. A good match therefore does not prove that
+the simulator is right.
 """
 
 from __future__ import annotations

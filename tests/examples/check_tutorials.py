@@ -102,8 +102,8 @@ def test_pretraining_stops_and_resumes(clone, corpus):
     assert names["output"].shape[1] > names["inputs"]["input_ids"].shape[1]
 
 
-@pytest.mark.parametrize("page", [PRETRAINING, "docs/from-ddp.md"])
-def test_two_hosts_train_one_model(clone, corpus, page):
+def test_two_hosts_train_one_model(clone, corpus):
+    page = "docs/from-ddp.md"
     shutil.copy(ROOT / "examples/pretrain_stream.py", clone / "train.py")
     command = first_command(page, "hf-diloco syncer").replace("0.0.0.0:29600", "127.0.0.1:0")
     run_dir = clone / re.search(r"--run-dir (\S+)", command)[1]

@@ -1,4 +1,30 @@
-"""Evaluates a chaos test from its event tape and the learners' token counts."""
+"""Evaluates a chaos test from its event tape and the learners' token counts.
+
+`chaos` writes its results to `report.json` in its `--run-dir`.
+
+- `faults`, `detection`: `faults` lists each injected fault. `detection` summarizes how many seconds the syncer took
+  to notice a fault, for each kind of fault that affects a single learner.
+- `tokens`, `accounts`: How many tokens were trained on, merged and lost. `tokens` has the totals, and `accounts` has
+  the counts for each learner process. `lost` includes `overwritten` and `voided`. `overwritten` tokens are from
+  unmerged steps that a learner discarded when it replaced its weights with those of the global model. `voided`
+  tokens were merged, and then lost in a restart of the syncer.
+- `gaps`, `first_merge_after_syncer`: `gaps` summarizes the seconds between consecutive merges.
+  `first_merge_after_syncer` lists the seconds from the end of each outage of the syncer to the next merge.
+- `rejoins`, `rejoin`: `rejoins` lists the seconds that each restart of a learner took, in three phases: until the
+  new process joined the run (`start`), then until it had the global model (`fetch`), and then until its first merge
+  (`first_merge`). `rejoin` has the median, 99th percentile and maximum of each phase. The keys `link` and `load` are
+  always null, because connecting is included in `start`, and loading in `first_merge`.
+- `share_left_by_faults`: The fraction of the learners' time in which they were neither paused nor being restarted
+- `syncer_down_seconds`, `nobody_seconds`: The seconds in which the syncer was dead or paused, and the seconds in
+  which all learners were dead, paused or cut off at once
+- `cpu_share`: The fraction of this machine's CPU cores that the run used
+- `grown`, `left`: Signs of leaks. `grown` shows how many file descriptors and shared memory regions each process
+  gained during the run. `left` lists the processes that were still alive after the run.
+- `calm`: The results of the run without faults
+- `goodput`, `goodput_of_what_faults_leave`: `goodput` is the throughput as a fraction of the throughput without
+  faults. The second key is `goodput` divided by `share_left_by_faults`. A value of 1 there means that the faults
+  cost only the time in which learners were paused or being restarted.
+"""
 
 from __future__ import annotations
 

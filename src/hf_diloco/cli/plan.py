@@ -198,7 +198,7 @@ def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[
     if config.syncer_shards > 1:
         yield (
             "These estimates assume one host per syncer shard, as with --backend ray or `hf-diloco shard` "
-            "(docs/shards.md). Pass --syncer-shards 1 to plan for a single host."
+            "(docs/launch.md). Pass --syncer-shards 1 to plan for a single host."
         )
     if needs.memory > site.syncer_memory_bytes:
         yield (

@@ -37,7 +37,7 @@ class DiLoCo:
     """Context manager that runs an Accelerate training loop as one learner of a Decoupled DiLoCo run.
 
     Most loops do not need this class, because ``hf-diloco launch`` or ``DiLoCoPlugin.attach`` sets them up. Use it to
-    stop a single learner, to evaluate the global model, or to train without a prepared dataloader.
+    stop a single learner, to decide how it saves on preemption, or to train without a prepared dataloader.
 
     Put the whole epoch loop inside the ``with`` block, which waits for the run to start. The run then controls the data
     order, the learning rate schedule and when training stops. The block can exit in four ways:

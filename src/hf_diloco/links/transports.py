@@ -1,4 +1,9 @@
-"""Interfaces shared by the RPC and direct transports, and the fallback from RPC to direct."""
+"""Interfaces shared by the RPC and direct transports, and the fallback from RPC to direct.
+
+Each helper process of the RPC transport tests RPC when it starts. RPC counts as not working if that test fails, or
+if the start takes more than 120 s. With the default `--transport auto`, the direct transport is then used instead.
+If a restarted helper process of the syncer fails the test, the syncer stops offering RPC and tries again every 30 s.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Lets a script finish its loop after the run has ended, without changing the model."""
+"""Lets a script finish its loop after the run has ended, without changing the model.
+
+The run can end before the script does, for example because a restarted script counts its epochs from 0 again. In
+each remaining epoch of the script, the dataloader then yields batches for only one step, and hf-diloco discards the
+gradients of that step. The script thus reaches its end quickly, with the final global model. A loop such as
+`while step < max_steps` may start many more epochs than the run had. From the third extra epoch on, each epoch has
+twice as many discarded steps as the one before, so that the loop needs few epochs to reach its step count.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Determines the length of a run from the user's settings or from the learning rate scheduler."""
+"""Determines the length of a run from the user's settings or from the learning rate scheduler.
+
+hf-diloco reads `num_training_steps` from the schedulers of Transformers and diffusers, and `total_steps` from
+PyTorch's `OneCycleLR`. If that number equals a whole number of passes over the dataloader, the run is measured in
+epochs. For example, 3,000 steps with a dataloader of 1,000 batches become three epochs, which the learners share.
+Any other number makes a run of that many steps.
+
+The length (`T_max` or `total_iters`) of PyTorch's `CosineAnnealingLR`, `PolynomialLR`, or a `LinearLR` that decays
+to 0, could mean steps or epochs. hf-diloco therefore uses that length only if it equals the number of steps in a
+whole number of passes over the dataloader.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,20 @@
-"""Decides which learner uploads the final model to the Hub."""
+"""Decides which learner uploads the final model to the Hub.
+
+An upload leaves out the user's own directories in `output_dir`.
+
+With `load_best_model_at_end=True`, the uploading learner takes the best model that any learner has saved to the same
+`output_dir`. This also applies after early stopping. The model card lists the evaluations of the learner that
+uploads, even if another learner found that model.
+
+At the end of the run, the syncer chooses the learner that uploads. Nothing is uploaded if that learner fails, or if
+all learners stop early and none has loaded a best model with `load_best_model_at_end=True`. In the following cases,
+several learners may upload, and the last upload replaces the earlier ones even if its model is worse:
+
+- The script calls `push_to_hub(blocking=False)`.
+- Learners that do not share one `output_dir`, for example on different machines, stop before the end of the run.
+- One learner's upload keeps another learner waiting for more than half of `ddp_timeout`, an option of
+  `TrainingArguments`. The waiting learner then starts its own upload anyway.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Publishes the files that a learner has staged in ``output_dir/learner-N`` to the shared ``output_dir``."""
+"""Publishes the files that a learner has staged in ``output_dir/learner-N`` to the shared ``output_dir``.
+
+A script may read a file that the user put in `output_dir`, such as a list of labels. Because `args.output_dir` now
+points to `output_dir/learner-N`, hf-diloco creates a symbolic link there to each such file. A script that reads or
+writes through the link uses the original file. Models, checkpoints, hidden files, auth tokens and run directories
+get no link.
+
+If the script writes a file to `learner-N` that is not such a link, the file is copied to `output_dir` like the
+model. If `output_dir` already has a different file of that name, the original is kept as `NAME.*.bak`. The files of
+an earlier model, such as `config.json`, are replaced without a backup.
+"""
 
 from __future__ import annotations
 

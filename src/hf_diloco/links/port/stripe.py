@@ -3,6 +3,10 @@
 The throughput of one TCP connection is limited to one send buffer per round trip, and the buffer limit cannot be raised
 inside a container. `Stripe` therefore splits the data into numbered chunks, sends each chunk on the first available
 connection and reorders them at the receiver. Idle connections send empty chunks, so that any stalled one is detected.
+
+- A round-trip time that grows during a transfer means that the link is full. The sender then uses fewer streams,
+  down to one. If the link loses packets, the sender keeps using all streams.
+- Heartbeats and other messages without tensor data have their own stream, so they never wait behind parameters.
 """
 
 from __future__ import annotations
