@@ -152,6 +152,11 @@ def _api() -> Iterator[str]:
         "Import these names from `hf_diloco`. The guides to [Trainer](trainer.md), [Accelerate loops](accelerate.md) "
         "and [launching](launch.md) show them in use."
     )
+    yield (
+        "Modules that were added in 0.6.0 or later are internal, and may change, unless this page lists them. "
+        "`hf_diloco.storage.tape` and `hf_diloco.storage.events` are public, for [reading the event tape](tape.md). "
+        "The import paths of earlier releases keep working."
+    )
     for name in hf_diloco.__all__:
         value = getattr(hf_diloco, name)
         if not callable(value) or value.__module__ == errors.__name__ or value.__name__ != name:
