@@ -13,7 +13,7 @@ coordinator between its first and last periodic checkpoints, after the more freq
 Disk use reaches its peak only in a run that replaces a periodic checkpoint, so the run should last at least two more
 checkpoint intervals than --keep-checkpoints.
 
-The exit code is 1 if an estimate is off by more than 10 %. docs/benchmarks.md reports the runs with these options:
+The exit code is 1 if an estimate is off by more than 10 %. Check a change of the estimates with these options:
 
     --layers 36 --learners 4 --early-merges --steps 70 --step-seconds 3
     --layers 60 --learners 3 --syncer-shards 2 --wire-format fp32 --steps 70 --step-seconds 3

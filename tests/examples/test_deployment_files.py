@@ -106,6 +106,8 @@ def check_call(words: list[str], tmp_path: Path) -> None:
             given = dict(inner.params)
     if "command" in given:
         check_call(list(given["command"]), tmp_path)
+    if name == "shard":  # takes its settings from the coordinator; its --merge only lists code to import
+        return
     settings = {field.name: given.get(field.name) for field in dataclasses.fields(SyncerConfig)}
     SyncerConfig(**{name: value for name, value in settings.items() if value is not None})
 

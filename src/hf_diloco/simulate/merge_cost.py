@@ -33,7 +33,7 @@ class MergeCost(NamedTuple):
     learner: float  # to encode an update and decode a publication
 
 
-# From benchmarks/syncer/merge_rate.py on one core, in nanoseconds. docs/benchmarks.md describes the machine.
+# From benchmarks/syncer/merge_rate.py on one core, in nanoseconds. benchmarks/README.md describes the machine.
 _REFERENCE = {
     "fp32": MergeCost(0.8, 3.3, 3.4),
     "bf16": MergeCost(0.7, 3.2, 3.0),

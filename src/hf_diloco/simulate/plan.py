@@ -43,7 +43,7 @@ _NUM_SIMULATED_FAILURES = 1000
 _TAPE_COMPRESSION = 0.12  # size of a compressed part, relative to the original
 _NUM_JOURNALS = 2  # those of the last two checkpoints
 _MULTI_RANK_LAG_STEPS = 2
-# Calibrated with benchmarks/planning/plan.py. docs/benchmarks.md says which runs were used.
+# Calibrated with benchmarks/planning/plan.py. benchmarks/README.md says on which models.
 _PROCESS_BYTES = 165 * 10**6  # Python with PyTorch, without mapped files
 _CONNECTION_BYTES = 5 * 10**6  # the RPC process at one end
 _SCRATCH_BYTES = 24 * 10**6  # for encoding and merging
