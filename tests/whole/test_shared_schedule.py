@@ -11,7 +11,8 @@ from in_process_world import RestartWorld, World, make_model, parameters, train
 from ranked import RankedLearner
 from simulate import test_replay
 
-from hf_diloco.storage.tape import read_tape
+from hf_diloco.report.timeline import Timeline
+from hf_diloco.storage.tape import read_events, read_tape
 
 pytestmark = pytest.mark.fast
 
@@ -37,6 +38,7 @@ def test_all_ranks_scale_their_rate_and_stop_at_the_token_budget(tmp_path):
     status = world.syncer.status()
     assert status["progress"] == 1
     assert status["learners"][0]["learning_rate"] == 0.025
+    assert Timeline().read(read_events(world.directory.tape)).merges[-1].learning_rates == (0.025, 0.025)
     assert ranked.optimizers[1].param_groups[0]["lr"] == 0.05, "checkpoints keep the script's rate"
 
 

@@ -35,7 +35,14 @@ class _Collected:
 
 
 def participant(
-    learner_id: int, update: ms.Update, *, tokens_trained: int, loss: float | None, weight: float, norm: float
+    learner_id: int,
+    update: ms.Update,
+    *,
+    tokens_trained: int,
+    loss: float | None,
+    weight: float,
+    norm: float,
+    learning_rate: float | None = None,
 ) -> events.Participant:
     """Build the event tape record of one learner's contribution to a merge."""
     return events.Participant(
@@ -47,6 +54,7 @@ def participant(
         anchor=update.anchor,
         tokens_trained=tokens_trained,
         loss=loss,
+        learning_rate=learning_rate,
         weight=weight,
         norm=norm,
         diverged_at=update.diverged_at,
@@ -174,7 +182,13 @@ class Updates:
         trained = account.trained_by(message.update_id)
         collected.participants.append(
             participant(
-                learner_id, message, tokens_trained=trained, loss=account.loss, weight=weight, norm=arrived.norm
+                learner_id,
+                message,
+                tokens_trained=trained,
+                loss=account.loss,
+                weight=weight,
+                norm=arrived.norm,
+                learning_rate=account.learning_rate,
             )
         )
 
