@@ -7,17 +7,23 @@ import json
 import re
 import shutil
 import signal
+import socket
 import subprocess
+import textwrap
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 from children import wait_until
 from documented import ROOT, assert_same_weights, assert_shown, first_block, first_command, run, start
+from model_kinds import save_base
 from tokenizers import ByteLevelBPETokenizer
 from transformers import PreTrainedTokenizerFast
 
 pytestmark = pytest.mark.examples
 
 QUICKSTART, PRETRAINING = "docs/quickstart.md", "docs/pretraining.md"
+POST_TRAINING = "docs/post-training.md"
 PATIENT = "--heartbeat-timeout-seconds 120"  # a busy machine must not disconnect a learner
 DIRECT = {"HF_DILOCO_TRANSPORT": "direct"}  # starts no further interpreters
 SMALL = "--tokenizer_name tokenizer --hidden_size 32 --num_layers 1 --block_size 16 --disable_tqdm true"
@@ -127,3 +133,64 @@ def test_two_hosts_train_one_model(clone, corpus):
     assert [dataset["learner_ids"] for dataset in status_of(run_dir)["coverage"]] == [[0, 1]]
     for name in ("first", "second"):
         assert_same_weights(clone / name / "pretrain-stream", run_dir / "model")
+
+
+def prepare_dpo_host(clone):
+    """Return a directory with the tutorial's script and recipe, and a small dataset."""
+    host = clone / "first"
+    (host / "pairs").mkdir(parents=True)
+    rows = [
+        {"prompt": f"w{4 + index % 8} w{4 + index // 8}", "chosen": " w5", "rejected": " w6"} for index in range(64)
+    ]
+    (host / "pairs/train.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (host / "dpo.yaml").write_text(first_block(POST_TRAINING, "model_name_or_path"))
+    run(first_command(POST_TRAINING, "shutil.copy"), host)
+    resume = textwrap.indent(first_block(POST_TRAINING, "last_checkpoint"), "    ")
+    script, num_edits = re.subn(r"    trainer\.train\(.*\n", resume, (host / "dpo.py").read_text(encoding="utf-8"))
+    assert num_edits == 1
+    (host / "dpo.py").write_text(script, encoding="utf-8")
+    return host
+
+
+def read_metrics(port):
+    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read().decode()
+
+
+@pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
+def test_dpo_trains_on_two_hosts_with_a_mirror_and_metrics(clone):
+    save_base(clone / "base")
+    first = prepare_dpo_host(clone)
+    hosts = [first, shutil.copytree(first, clone / "second")]
+    run(first_command(POST_TRAINING, "token create"), clone)
+    variable, secret = first_command(POST_TRAINING, "export ").removeprefix("export ").split("=")
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        metrics_port = unused.getsockname()[1]
+    command = first_command(POST_TRAINING, "hf-diloco syncer").replace("0.0.0.0:29600", "127.0.0.1:0")
+    command = command.replace("9400", str(metrics_port)).replace("/mnt/backup/dpo", str(clone / "mirror"))
+    run_dir = clone / "runs/dpo"
+    processes = [start(f"{command} {PATIENT}", clone, "syncer.log", DIRECT | {variable: secret})]
+    try:
+        address = wait_until(lambda: status_of(run_dir).get("address"), "the syncer")
+        command = first_command(POST_TRAINING, "hf-diloco join").replace("HOST:29600", address)
+        command += f" --model_name_or_path {clone / 'base'} --dataset_name pairs --use_cpu true --bf16 false"
+        for host in hosts:
+            shutil.copy(clone / "secrets/token", host)
+        processes.append(start(command, hosts[0], "join.log", DIRECT, forks=True))
+        wait_until(lambda: status_of(run_dir)["learners"] or not processes[1].running(), "the first learner", 800)
+        alerted = re.search(r"expr: (\w+)", first_block("docs/monitoring.md", "NoProgress"))[1]
+        assert f"\n{alerted} " in read_metrics(metrics_port)
+        processes.append(start(command, hosts[1], "join.log", DIRECT, forks=True))
+        for process in reversed(processes):
+            assert process.wait(800) == 0, process.tail()
+    finally:
+        for process in processes:
+            process.kill()
+    (coverage,) = status_of(run_dir)["coverage"]
+    assert (coverage["num_trained"], coverage["learner_ids"]) == (64, [0, 1])
+    for copy in (clone / "mirror/model", *(host / "dpo-out" for host in hosts)):
+        assert_same_weights(copy, run_dir / "model", "adapter_model.safetensors")
+    names = {}
+    exec(first_block(POST_TRAINING, "AutoPeftModel"), names)
+    assert any(tensor.any() for name, tensor in names["model"].named_parameters() if "lora_B" in name)

@@ -39,8 +39,8 @@ def run(command, directory, environment=None, *, forks=False):
     return process.log.read_text()
 
 
-def assert_same_weights(first, second):
-    torch.testing.assert_close(*(load_file(path / "model.safetensors") for path in (first, second)), rtol=0, atol=0)
+def assert_same_weights(first, second, name="model.safetensors"):
+    torch.testing.assert_close(*(load_file(path / name) for path in (first, second)), rtol=0, atol=0)
 
 
 def assert_shown(page, containing, output):
