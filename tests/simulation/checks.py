@@ -19,7 +19,7 @@ from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import read_events
 from simulation.disk import ROOT
-from simulation.scenario import BATCH_SIZE, NUM_MARKS
+from simulation.scenario import BATCH_SIZE, NUM_MARKS, SECOND_CORPUS
 from simulation.scheduler import scheduler
 from simulation.world import Run, World
 
@@ -73,7 +73,9 @@ class _FinishedRun:
         self._check_losses()
         self._check_saved_steps()
         if self._world.scenario.data != "own" and not self._continues_lost_run:
-            self._check_coverage()
+            for coverage in self._status.coverage:
+                self._check_coverage(coverage)
+            expect(self._status.coverage, "coverage: there is none")
         if self._run is self._world.main:
             kept = {path.read_bytes() for path in (ROOT / "learners").rglob("marks")}
             expect(kept.issuperset(self._world.only_copies), "only copy: the last checkpoint of a lost run is deleted")
@@ -81,10 +83,22 @@ class _FinishedRun:
     def _check_end(self) -> None:
         status, job = self._status, self._run.job
         expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
-        if job.num_epochs is None and not self._was_ended_by_its_users():
+        if "total_tokens" in self._run.options:
+            self._check_budget()
+        elif job.num_epochs is None and not self._was_ended_by_its_users():
             expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
             reached = max(clock.global_step for clock in job.clocks)
             expect(reached >= job.num_steps, f"early end: no learner has passed step {reached}")
+
+    def _check_budget(self) -> None:
+        """Check that a run by tokens ends within one merge interval of its length, unless a fault prevents that."""
+        run, merged = self._run, self._status.tokens.merged
+        budget = run.options["total_tokens"]
+        interval = run.options["sync_every"] * len(run.learners) * BATCH_SIZE
+        if set(run.faults) <= {"join", "stop_run"} and run.options["on_arrival"] == "carry":
+            expect(abs(merged - budget) <= interval, f"budget: {merged} of {budget} tokens")
+        elif merged < 0.95 * budget and "Trained on" in self._summary:
+            expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
 
     def _was_ended_by_its_users(self) -> bool:
         """Return whether the user has stopped every learner that the run knew, and the summary admits the early end.
@@ -205,7 +219,10 @@ class _FinishedRun:
                     expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
 
         scenario = self._world.scenario
-        if run.job.num_epochs is None and "Trained on" in self._summary and not self._continues_lost_run:
+        has_plan = (
+            run.job.num_epochs is None and "expected_learners" in run.options and "total_tokens" not in run.options
+        )
+        if has_plan and "Trained on" in self._summary and not self._continues_lost_run:
             planned = run.job.num_steps * scenario.num_learners * BATCH_SIZE
             lost = tokens.lost - sum(row.tokens_overwritten for row in rows.values())
             if min(planned - tokens.merged, lost) > 0.15 * planned:
@@ -242,9 +259,14 @@ class _FinishedRun:
         steps = (self._world.steps[mark] for marks in self._marks for mark in marks)
         return sum(len(step.examples) for step in steps if pid in (None, step.pid)) / len(self._marks)
 
-    def _check_coverage(self) -> None:
-        steps, num_epochs = self._world.steps, self._run.job.num_epochs
-        (coverage,) = self._status.coverage
+    def _check_coverage(self, coverage: Coverage) -> None:
+        scenario, num_epochs = self._world.scenario, self._run.job.num_epochs
+        is_second = scenario.has_second_corpus and 1 in coverage.learner_ids
+        expect(len(self._status.coverage) <= 1 + scenario.has_second_corpus, "coverage: a dataset is counted twice")
+        steps = [
+            step._replace(examples=[one for one in step.examples if (one >= SECOND_CORPUS) == is_second])
+            for step in self._world.steps
+        ]
         if self._run.options["on_arrival"] == "overwrite":
             return  # this rule discards the steps that a learner takes during a merge
         in_model = reduce(
@@ -265,7 +287,7 @@ class _FinishedRun:
             f"coverage: the model has {len(whole)} examples with repeats: {coverage}",
         )
         if num_epochs is not None and not self._was_ended_by_its_users():
-            num_missing = num_epochs * self._world.scenario.num_examples - at_most
+            num_missing = num_epochs * (scenario.num_examples // (2 if is_second else 1)) - at_most
             num_missing -= self._num_excused_examples(coverage)
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")
         if not self._world.scenario.has_bad_data and not self._run.has_had("roll_back"):
@@ -274,9 +296,11 @@ class _FinishedRun:
     def _num_excused_examples(self, coverage: Coverage) -> int:
         """Count the examples that the run has reported as unread because it lost their merges after its last epoch.
 
-        A learner that was told that the epochs are complete has left its training loop, and so ends the run.
+        A learner that was told that the epochs are complete has left its training loop, and so ends the run. Nor does
+        a run wait for a dataset whose only learner is away.
         """
         has_lost_merges = self._run.has_had("restore", "fill_disk")
         was_too_late = any(service.name in self._world.returned_when_done for service in self._run.learners)
         is_reported = any(isinstance(event, events.Warned) and "left unread" in event.text for event in self._tape)
-        return coverage.num_unread if has_lost_merges and was_too_late and is_reported else 0
+        may_lack_reader = self._world.scenario.has_second_corpus and self._run.faults
+        return coverage.num_unread if is_reported and (may_lack_reader or (has_lost_merges and was_too_late)) else 0

@@ -148,7 +148,8 @@ def join(world: World, run: Run) -> None:
 
 def leave(world: World, run: Run) -> None:
     if others := [one for one in list(run.learners)[run.options["min_quorum"] :] if one is not run.fresh_learner]:
-        run.learners[_choose(world, others)].leaves = True
+        script = run.learners[_choose(world, others)]
+        script.leaves, script.ends_loop = True, world.rng.random() < 0.5
 
 
 def evict(world: World, run: Run) -> None:
@@ -183,6 +184,12 @@ def stop_run(world: World, run: Run) -> None:
 def change_settings(world: World, run: Run) -> None:
     _stop(world, [run.syncer])
     run.options |= {"sync_every": world.rng.randint(3, 8), "wire_format": world.rng.choice(["fp32", "bf16", "int8"])}
+    _restart(world, run)
+
+
+def scale_rate(world: World, run: Run) -> None:
+    _stop(world, [run.syncer])
+    run.options["lr_scale"] = run.options.get("lr_scale", 1.0) / 2
     _restart(world, run)
 
 
@@ -230,17 +237,23 @@ def _omit_rollback(run: Run) -> None:
 
 def extend(world: World, run: Run) -> None:
     """Lengthen the run, before or after it has finished."""
-    waits_for_end = run.job.num_epochs is not None or world.rng.random() < 0.5
+    passes_epochs = "epochs" in run.options or world.rng.random() < 0.5  # to the syncer too
+    follows_learners = run.job.num_epochs is not None and not passes_epochs
+    waits_for_end = follows_learners or world.rng.random() < 0.5
     if waits_for_end and not world.wait_until(lambda: run.syncer.is_done, 200):
         return
-    if run.job.num_epochs is not None and not latest_run(run.directory).history(run.directory.tape).finished:
-        return  # it was stopped while it waited for a learner, and only --total-steps extends such a run at once
+    if follows_learners and not latest_run(run.directory).history(run.directory.tape).finished:
+        return  # it was stopped while it waited for a learner, and only the syncer's options extend such a run at once
     _stop(world, [*run.learners, *run.servers])
     run.options["extend"] = True
-    if run.job.num_epochs is None:
+    if "total_tokens" in run.options:
+        run.options["total_tokens"] += 50
+    elif run.job.num_epochs is None:
         run.options["total_steps"] = run.job.num_steps = run.job.num_steps + 8
     else:
         run.job.num_epochs += 1
+        if passes_epochs:
+            run.options["epochs"] = run.job.num_epochs
     _restart(world, run)
 
 
@@ -302,7 +315,9 @@ def branch(world: World, run: Run) -> None:
     scheduler.note(f"  at step {step}")
     child = run.offshoot("branch", without=("mirror", "rollback_to", "skip_data"))
     child.parent_tape = parent_tape
-    if child.job.num_epochs is None:
+    if "total_tokens" in child.options:
+        child.options["total_tokens"] += 50
+    elif child.job.num_epochs is None:
         child.options["total_steps"] = child.job.num_steps = step + 12
     _restart(world, child)
 
@@ -347,7 +362,19 @@ def add_user_files(world: World, run: Run) -> None:
 
 _OF_PROCESSES = [kill, kill_everything, kill_at_write, cut_power, fill_disk, preempt, partition, freeze]
 _OF_LEARNERS = [hang, restart_in_outage, restart_in_outage, write_nan, join, leave, evict]
-_COMMANDS = [stop_run, stop_run, change_settings, reshard, branch, branch, roll_back, roll_back, roll_back, extend]
+_COMMANDS = [
+    stop_run,
+    stop_run,
+    change_settings,
+    scale_rate,
+    reshard,
+    branch,
+    branch,
+    roll_back,
+    roll_back,
+    roll_back,
+    extend,
+]
 _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from simulation.network import Quality
 
 BATCH_SIZE = 2
 LONG_RUN_STEPS = 60
+SECOND_CORPUS = 10_000  # its first example
 NUM_MARKS = 1024  # parameters in a fragment, and thus the most steps that a simulation can take
 
 
@@ -31,6 +32,8 @@ class Scenario:
     tape_part_bytes: int
     links: Quality
     settings: dict[str, Any]  # of the syncer
+    has_other_arguments: bool = False  # each learner has a learning rate and a weight decay of its own
+    has_second_corpus: bool = False  # learner 1 has a dataset of its own
 
     @property
     def has_bad_data(self) -> bool:
@@ -46,6 +49,23 @@ def log_uniform(rng: random.Random, low: float, high: float) -> float:
 
 
 def draw_scenario(seed: int) -> Scenario:
+    scenario = _draw_uniform_scenario(seed)
+    rng = random.Random(f"{seed} job")
+    settings = dict(scenario.settings)
+    if scenario.num_epochs is None and rng.random() < 0.25:
+        settings["total_tokens"] = scenario.num_steps * scenario.num_learners * BATCH_SIZE
+    if settings["min_quorum"] == 1 and rng.random() < 0.3:
+        del settings["expected_learners"]
+    return replace(
+        scenario,
+        settings=settings,
+        has_other_arguments=rng.random() < 0.5,
+        has_second_corpus=scenario.data == "table" and not scenario.has_bad_data and rng.random() < 0.25,
+    )
+
+
+def _draw_uniform_scenario(seed: int) -> Scenario:
+    """Draw a run whose learners all have the same arguments."""
     rng = random.Random(f"{seed} scenario")
     step_seconds = log_uniform(rng, 0.05, 120.0)
     num_learners = rng.choice([1, 1, 2, 2, 2, 2, 3])

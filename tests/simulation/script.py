@@ -21,6 +21,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.data_loader import prepare_data_loader
 from datasets.iterable_dataset import ExamplesIterable
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerState
 
@@ -33,7 +34,8 @@ from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from hf_diloco.protocol.pace import Clock
-from simulation.scenario import BATCH_SIZE, NUM_MARKS, Scenario
+from simulation.optimizer import Rates, RecordingOptimizer, shape
+from simulation.scenario import BATCH_SIZE, NUM_MARKS, SECOND_CORPUS, Scenario
 from simulation.scheduler import current_process, scheduler
 
 _SAVE_TOTAL_LIMIT = 2
@@ -51,6 +53,7 @@ class Step(NamedTuple):
     pid: int
     examples: list[int]
     epoch: int
+    rates: Rates
 
 
 @dataclass
@@ -89,6 +92,7 @@ class Script:
     pause_seconds: float = 0.0  # added to the next step
     num_faulty_steps: int = 0  # the next steps write NaN
     leaves: bool = False
+    ends_loop: bool = False  # instead of leaving, it waits for the final model
     final_model: Marks | None = None
     marks: list[int] = field(default_factory=list)  # of its latest process, and of those that this one continues
     resumed_marks: set[int] = field(default_factory=set)  # its own, in the checkpoints with which it has joined
@@ -103,10 +107,16 @@ class Script:
         self.final_model = None
         model, state = self._load()
         saved = saved_position(state)
+        peak = 3.0**self.learner_id if self.scenario.has_other_arguments else 1.0
+        self._schedule_steps = num_steps = self._own_steps(saved)
+        self._optimizer = RecordingOptimizer(model, lr=peak, weight_decay=peak)
+        self._scheduler = LambdaLR(self._optimizer, lambda step: shape(step / num_steps))
         member = membership.Membership(
             model,
             DiLoCoPlugin(syncer=self.job.address, learner_id=self.learner_id, token="ab" * 32),
-            total_steps=self.job.num_steps,
+            total_steps=num_steps,
+            optimizer=self._optimizer,
+            scheduler=self._scheduler,
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
@@ -130,6 +140,19 @@ class Script:
             member.end()
         self.final_model = model if member.holds_global else None
 
+    def _own_steps(self, saved: dict[str, Any]) -> int:
+        """Return the length of the script's schedule."""
+        if self.job.num_epochs is not None:
+            spec = self._source(saved).spec
+            return spec.steps_until(spec.limit)
+        if "total_tokens" in self.scenario.settings:
+            return 100 * (1 + self.learner_id)
+        return self.job.num_steps
+
+    def _rates(self, member: membership.Membership) -> Rates:
+        position = self._scheduler.last_epoch / self._schedule_steps
+        return Rates(*self._optimizer.step(), position, member.learner.run_key, member.learner.global_step)
+
     def _on_joined(self, member: membership.Membership, saved_marks: list[int]) -> None:
         self.resumed_marks.update(saved_marks)
         self.marks = list(saved_marks) if member.learner._exchange.progress.continued else []
@@ -142,17 +165,19 @@ class Script:
                 member.shutdown.drain()
                 self._save(member, model, state)
                 member.shutdown.depart()
+            elif self.leaves and self.ends_loop:
+                member.end_loop()
             elif self.leaves:
                 member.shutdown.leave("its user has stopped it")
             elif batch := member.next_batch() if member.feed else SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0):
-                self._step(model, batch.inputs, batch.epoch)
+                self._step(model, batch.inputs, batch.epoch, self._rates(member))
                 state.global_step += 1
                 member.step(loss=1.0)
                 member.evaluate(partial(self._evaluate, member))
                 if state.global_step % self.scenario.save_steps == 0:
                     self._save(member, model, state)
 
-    def _step(self, model: Marks, examples: list[int], epoch: int) -> None:
+    def _step(self, model: Marks, examples: list[int], epoch: int, rates: Rates) -> None:
         pause_seconds, self.pause_seconds = self.pause_seconds, 0.0
         if pause_seconds == math.inf:
             scheduler.sleep(_WATCHDOG_SECONDS)
@@ -163,7 +188,7 @@ class Script:
             model(torch.tensor(examples), len(self.steps), math.nan if self.num_faulty_steps else 1.0)
         self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
         self.marks.append(len(self.steps))
-        self.steps.append(Step(current_process().pid, examples, epoch))
+        self.steps.append(Step(current_process().pid, examples, epoch, rates))
 
     def _evaluate(self, member: membership.Membership) -> tuple[float, float]:
         for _ in range(scheduler.rng.choice([1, 4, 30])):
@@ -191,18 +216,22 @@ class Script:
         return str(path)
 
     def _source(self, saved: dict[str, Any]) -> Source:
-        return resumed(_describe_data(self.scenario), saved, self.job.num_epochs, (0, 0))
+        is_second = self.scenario.has_second_corpus and self.learner_id == 1
+        return resumed(_describe_data(self.scenario, is_second), saved, self.job.num_epochs, (0, 0))
 
 
-@lru_cache(1)  # fingerprinting the same data in every process would take a tenth of the time
-def _describe_data(scenario: Scenario) -> Source:
+@lru_cache(2)  # fingerprinting the same data in every process would take a tenth of the time
+def _describe_data(scenario: Scenario, is_second_corpus: bool) -> Source:
     def collate(rows: list[dict[str, int]]) -> list[int]:
         examples = [row["id"] for row in rows]
         if scenario.bad_example in examples:
             raise BadExampleError(f"example {scenario.bad_example} is bad")
         return examples
 
-    loader = DataLoader(_dataset(scenario), BATCH_SIZE, shuffle=scenario.data == "table", collate_fn=collate)
+    dataset = _dataset(scenario)
+    if is_second_corpus:
+        dataset = [{"id": SECOND_CORPUS + example} for example in range(scenario.num_examples // 2)]
+    loader = DataLoader(dataset, BATCH_SIZE, shuffle=scenario.data == "table", collate_fn=collate)
     return source_of(prepare_data_loader(loader), _accelerator(), 1)
 
 

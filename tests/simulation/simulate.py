@@ -19,6 +19,7 @@ from simulation.checks import check_run
 from simulation.faults import draw_faults
 from simulation.mirror_checks import check_mirror
 from simulation.scenario import Scenario, draw_scenario
+from simulation.schedule_checks import check_schedule
 from simulation.scheduler import current_process, scheduler
 from simulation.threads import Thread
 from simulation.world import World
@@ -66,6 +67,7 @@ def _operate(world: World) -> None:
     if world.wait_until(lambda: all(run.syncer.is_done for run in world.runs), patience):
         for run in world.runs:
             check_run(world, run)
+        check_schedule(world)
         if world.scenario.has_mirror and not scheduler.problems:
             check_mirror(world)
     else:

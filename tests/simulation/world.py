@@ -43,6 +43,7 @@ class World:
         self.returned_when_done: set[str] = set()  # learners that reconnected after their last epoch
         self.at_next_upload: list[Callable[[Process], None]] = []  # called when a learner sends an initial model
         self._out_of_epochs: set[Process] = set()
+        self.lr_scales: dict[int, list[float]] = {}  # by learner process, of each syncer that has welcomed it
         self.runs: list[Run] = []
         disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
         network.reset(scenario.links, self._observe)
@@ -53,6 +54,9 @@ class World:
         match message:
             case ms.SupplyFragment() if self.at_next_upload:
                 scheduler.call_at(scheduler.now, self.at_next_upload.pop(), learner)
+            case ms.Welcome():
+                run = next(run for run in self.runs if learner.name.startswith(f"{run.name}/"))
+                self.lr_scales.setdefault(learner.pid, []).append(run.options.get("lr_scale", 1.0))
             case ms.Released():
                 self.released_at[learner] = scheduler.now
             case ms.Update():

@@ -1,0 +1,36 @@
+"""The inner optimizer of a simulated learner, which only records the settings that each step would use."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+
+class Rates(NamedTuple):
+    """The settings of one step."""
+
+    learning_rate: float
+    weight_decay: float
+    position: float  # in the schedule, from 0 to 1
+    run_key: str
+    global_step: int
+
+    @property
+    def peak(self) -> float:
+        return self.learning_rate / shape(self.position)
+
+
+def shape(position: float) -> float:
+    """Return the factor of the schedule. It never reaches 0, so that each step shows its peak rate."""
+    return 1 / (1 + position)
+
+
+class RecordingOptimizer(torch.optim.Optimizer):
+    def __init__(self, model: torch.nn.Module, lr: float, weight_decay: float) -> None:
+        # With these betas, a learner that joins late needs no warm-up.
+        super().__init__(model.parameters(), {"lr": lr, "weight_decay": weight_decay, "betas": (0.0, 0.0)})
+
+    def step(self) -> tuple[float, float]:
+        (group,) = self.param_groups
+        return group["lr"], group["weight_decay"]

@@ -1,0 +1,73 @@
+"""Checks that all learners have followed one schedule, whatever their own arguments were."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+
+from simulation.checks import expect
+from simulation.script import Step
+from simulation.world import World
+
+_LOSE_EVENTS = ("restore", "cut_power", "fill_disk", "lose_run", "copy_directory")  # or give two runs the same key
+_MAX_LAG_SECONDS = 1.0  # between two leases, which bring the progress of a run by epochs
+_MAX_LAG_STEPS = 5
+
+
+def check_schedule(world: World) -> None:
+    peaks: dict[str, set[float]] = defaultdict(set)  # by run key
+    for step in world.steps:
+        if peak := _unscaled_peak(world, step):
+            peaks[step.rates.run_key].add(peak)
+            _check_decay(world, step, peak)
+    if not world.main.has_had(*_LOSE_EVENTS):
+        expect(all(len(found) == 1 for found in peaks.values()), f"schedule: the peak rates differ: {dict(peaks)}")
+    if world.scenario.num_epochs is None and "total_tokens" not in world.scenario.settings:
+        _check_positions_by_steps(world)
+    elif _has_lost_nothing(world):
+        _check_positions_by_work(world)
+
+
+def _unscaled_peak(world: World, step: Step) -> float | None:
+    """Return a step's peak rate without --lr-scale. The learners' peaks are powers of 3, and the scales of 2."""
+    scales = world.lr_scales[step.pid]
+    for scale in scales:
+        peak = 3.0 ** round(math.log(step.rates.peak / scale, 3))
+        if math.isclose(peak * scale, step.rates.peak):
+            return peak
+    expect(False, f"schedule: {step} has none of the scales {scales}")
+    return None
+
+
+def _check_decay(world: World, step: Step, peak: float) -> None:
+    num_learners = round((peak / step.rates.weight_decay) ** 2, 6)  # each script's decay equals its peak rate
+    fixed = world.scenario.settings.get("expected_learners")
+    allowed = [fixed] if fixed else range(1, len(world.main.learners) + 1)
+    expect(num_learners in allowed, f"schedule: {step} has the weight decay of {num_learners} learners")
+
+
+def _check_positions_by_steps(world: World) -> None:
+    for step in world.steps:
+        total_steps = int(step.rates.run_key.rpartition("/")[2])
+        is_on_schedule = math.isclose(step.rates.position, step.rates.global_step / total_steps)
+        expect(is_on_schedule, f"schedule: {step} is not at its global step")
+
+
+def _has_lost_nothing(world: World) -> bool:
+    is_undisturbed = set(world.main.faults) <= {"join", "stop_run", "leave"} and not world.scenario.links.break_chance
+    return is_undisturbed and not world.scenario.has_bad_data and not world.main.status().tokens.lost
+
+
+def _check_positions_by_work(world: World) -> None:
+    """Check that no step is far behind the schedule of an earlier one, and that the schedule is used up at the end."""
+    lag_steps = _MAX_LAG_STEPS + _MAX_LAG_SECONDS / world.scenario.step_seconds
+    tolerance = lag_steps * len(world.main.learners) / len(world.steps)
+    reached = 0.0
+    for number, step in enumerate(world.steps):
+        position = step.rates.position
+        expect(position >= reached - tolerance, f"schedule: {step} follows one at {reached:.2f}")
+        reached = max(reached, position)
+        if not world.scenario.has_second_corpus:  # which slows the schedule down when it arrives
+            share = number / len(world.steps)
+            expect(abs(position - share) <= tolerance, f"schedule: {step} follows {share:.0%} of the work")
+    expect(reached >= 1 - tolerance, f"schedule: it ends at {reached:.2f}")
