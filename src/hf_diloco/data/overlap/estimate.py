@@ -54,7 +54,7 @@ class Overlap:
             "repeated needlessly. Give all learners the same dataset and seed every split and shuffle, so that it can "
             "be distributed, and do not turn HF_DILOCO_DISTRIBUTE_DATA off. Otherwise, train on "
             "hf_diloco.shard_dataset(dataset), and add by_content=True for a PyTorch IterableDataset whose order "
-            "differs between learners."
+            "differs between learners. Far more may be repeated if the learners cut the same text into other blocks."
         )
 
 
