@@ -133,7 +133,7 @@ def test_quoted_messages_exist_in_source():
     [
         "does not match the auth token: it is not this run's syncer",
         "does not accept this learner's token. Each run has its own.",
-        "limited by the network: resume with a smaller --wire-format or a higher --sync-every",
+        "limited by the network",
         "so the run gains less from its machines than it could",
         "transfers take too long",
         "Merges will be less frequent. Use --wire-format int4 to send less.",

@@ -25,7 +25,7 @@ def test_wrapped_line_is_printed_whole_if_a_part_of_it_changes(monkeypatch):
     output.due(as_status(SLOW))
     first, continuation = output.due(as_status(SLOW | {"outer_step": 300}))
     assert "step 300" in first
-    assert continuation.endswith("a higher --sync-every")
+    assert continuation.endswith("--wire-format auto")
 
 
 @pytest.mark.parametrize(

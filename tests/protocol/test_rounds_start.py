@@ -6,7 +6,7 @@ from rounds_by_hand import FIRST, Syncer, finish_round
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.pace import MOST_OPEN_ROUNDS
-from hf_diloco.protocol.syncer.open_rounds import DueFragments
+from hf_diloco.protocol.syncer.due_fragments import DueFragments
 
 pytestmark = pytest.mark.fast
 

@@ -118,8 +118,13 @@ def test_slow_learner_does_not_delay_the_early_merges():
     assert sum(one["steps"] for merge in merges for one in merge["participants"] if one["learner_id"]) >= 12
 
 
-def test_early_merges_include_a_learner_with_a_saturated_uplink():
+def test_learner_with_a_saturated_uplink_is_merged_without_delaying_the_early_merges():
     speeds = [Speed(step_seconds=20), Speed(step_seconds=25), Speed(step_seconds=40, upload_bytes_per_second=8 / 110)]
     run, merges = start([Walker() for _ in speeds], speeds, total_steps=90)
     run.run()
-    assert sum(len(merge["participants"]) for merge in merges) >= 0.9 * 3 * len(merges)
+    alone, _ = start([Walker(), Walker()], speeds[:2], total_steps=90)
+    alone.run()
+    assert len(merges) >= 0.9 * alone.participants.total()
+    slow = [one for merge in merges for one in merge["participants"] if one["learner_id"] == 2]
+    assert sum(one["steps"] for one in slow) == slow[-1]["at_step"] >= 45
+    assert max(one["steps"] for one in slow) <= 12

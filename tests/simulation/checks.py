@@ -166,7 +166,7 @@ class _FinishedRun:
                 marks = _marks(values < -0.5)
                 if update.diverged_at is not None:  # it holds whole parameters, with steps that the run may have lost
                     revived |= _marks(values != 0)
-                    if update.wire_format == "int4" and merge.shares.diverged_share < 1:
+                    if update.wire_format in ("int4", "int2") and merge.shares.diverged_share < 1:
                         may_be_negative[merge.fragment_index] |= values > 0
                     own = [mark for mark in marks if self._first_pid(mark) == self._first_pid(max(marks))]
                     marks = set(sorted(own)[-update.steps :])

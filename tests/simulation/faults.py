@@ -16,7 +16,7 @@ from hf_diloco.storage.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network
-from simulation.scenario import LONG_RUN_STEPS, log_uniform
+from simulation.scenario import LONG_RUN_STEPS, NUM_MARKS, log_uniform
 from simulation.scheduler import Process, scheduler
 from simulation.services import Service, hf_diloco
 from simulation.world import Run, World
@@ -104,6 +104,17 @@ def preempt(world: World, run: Run) -> None:
 
 def partition(world: World, run: Run) -> None:
     network.partition(_choose(world, run.services).name, _duration(world))
+
+
+def slow_link(world: World, run: Run) -> None:
+    """Make a learner's upload of the model take up to 60 steps, for a while or until the end."""
+    scenario = world.scenario
+    model_seconds = 2 * NUM_MARKS * run.options["num_fragments"] / scenario.links.bytes_per_second
+    slowdown = log_uniform(world.rng, 4, 60) * scenario.step_seconds / model_seconds
+    name = world.rng.choice(list(run.learners)).name
+    network.slowdowns[name] = slowdown, slowdown / world.rng.choice([1, 5, 5])
+    if world.rng.random() < 0.5:
+        scheduler.call_at(scheduler.now + 15 * scenario.step_seconds, network.slowdowns.pop, name, None)
 
 
 def long_outage(world: World, run: Run) -> None:
@@ -382,4 +393,6 @@ def draw_faults(world: World) -> list[Fault]:
     kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
     kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
     faults = world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))
+    if "wire_format" not in world.scenario.settings:
+        faults.insert(0, slow_link)
     return [long_outage, *faults] if world.scenario.num_steps == LONG_RUN_STEPS else faults

@@ -39,6 +39,7 @@ class Network:
         self.observe = observe
         self.listeners: dict[int, Listener] = {}  # by port
         self._cut_until: dict[str, float] = {}  # by process name
+        self.slowdowns: dict[str, tuple[float, float]] = {}  # of the upload and download, by process name
 
     def partition(self, name: str, seconds: float) -> None:
         """Cut a process off without telling either end."""
@@ -72,6 +73,7 @@ class _Connection:
             event = Received(self.learner_id, message)
         else:
             seconds = self._slowness * payload.numel() / quality.bytes_per_second
+            seconds *= network.slowdowns.get(self.ends[0].process.name, (1, 1))[sender is self.ends[1]]
             arrives_at = max(arrives_at, self.drained_at[sender]) + seconds
             copy = payload.clone()
             event = LentReceived(self.learner_id, message, copy, [lambda: copy.fill_(_POISON)])
@@ -184,7 +186,8 @@ class Dialer(_End):
             connection.send(self, message, payload)
 
     def queued_bytes(self) -> int:
-        return 0
+        """Return 1 while anything is in transit, which never counts as a full queue."""
+        return int(any(connection.drained_at[self] > scheduler.now for connection in self.accepted.values()))
 
     def last_error(self) -> str | None:
         return None if self.accepted else "no connection"

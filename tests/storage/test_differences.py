@@ -24,9 +24,9 @@ def new_state(wire_format):
     return GlobalState(FragmentLayout.build({"a": (SIZE,)}, 1), SyncerConfig(wire_format=wire_format))
 
 
-def merged(directory, wire_format):
+def merged(directory, *wire_formats):
     """Return a state after merges with a journal file each, its published value at each step, and the entries."""
-    owner = FragmentOwner(new_state(wire_format), Journal(directory, tape=None))
+    owner = FragmentOwner(new_state(wire_formats[0]), Journal(directory, tape=None))
     state, generator = owner.state, torch.Generator().manual_seed(0)
     values, entries = [state.published[0].clone()], []
     for step in range(1, NUM_MERGES + 1):
@@ -37,7 +37,8 @@ def merged(directory, wire_format):
         )  # fmt: skip
         arrived = owner.receive(0, update, encode(torch.randn(SIZE, generator=generator), "fp32"))
         owner.handle(sm.AddUpdate(arrived.ticket, 1.0, stale_anchor=False))
-        owner.handle(sm.Merge(update.round, 0, ms.Version(1, step), {0: update.update_id}))
+        formats = ms.Formats("fp32", wire_formats[step % len(wire_formats)])
+        owner.handle(sm.Merge(update.round, 0, ms.Version(1, step), {0: update.update_id}, formats=formats))
         (report,) = owner.poll()
         owner.handle(sm.Commit(0))
         values.append(state.published[0].clone())
@@ -59,13 +60,14 @@ def bytes_to_catch_up(state, values, num_behind):
 
 
 @pytest.mark.parametrize("wire_format", ["fp32", "bf16", "int8", "int4", "int2"])
-def test_learner_gets_the_smaller_of_the_differences_and_the_fragment(tmp_path, wire_format):
+def test_learner_gets_differences_only_if_they_are_much_smaller_than_the_fragment(tmp_path, wire_format):
     state, values, _ = merged(tmp_path / "journal", wire_format)
     (tmp_path / step_name(NUM_MERGES)).mkdir()
     prune_journal(tmp_path / "journal", tmp_path, SIZE)
     one = encoded_size(SIZE, wire_format)
     for num_behind in range(1, NUM_MERGES + 1):
-        assert bytes_to_catch_up(state, values, num_behind) == min(num_behind * one, 4 * SIZE)
+        expected = num_behind * one if num_behind * one <= 3 * SIZE else 4 * SIZE
+        assert bytes_to_catch_up(state, values, num_behind) == expected
     assert state.differences[0].memory_bytes == one
     assert len(checkpoints_by_step(tmp_path / "journal")) * one < 4 * SIZE + one
 
@@ -76,11 +78,22 @@ def test_fragment_is_sent_if_a_needed_difference_is_gone(tmp_path):
     assert [bytes_to_catch_up(state, values, n) for n in (2, 3)] == [2 * encoded_size(SIZE, "int4"), 4 * SIZE]
 
 
-@pytest.mark.parametrize(("resumed_with", "expected"), [("int4", 3 * encoded_size(SIZE, "int4")), ("int2", 4 * SIZE)])
-def test_differences_survive_a_restart_with_the_same_wire_format(tmp_path, resumed_with, expected):
+def test_two_bf16_differences_are_not_read_from_the_journal(tmp_path):
+    state, _, _ = merged(tmp_path, "bf16")
+    assert state.differences[0].since(ms.Version(1, NUM_MERGES - 2)) is None
+
+
+def test_learner_catches_up_across_changes_of_the_format(tmp_path):
+    formats = ["int2", "int8", "int4"]
+    state, values, _ = merged(tmp_path, *formats)
+    assert bytes_to_catch_up(state, values, 3) == sum(encoded_size(SIZE, one) for one in formats)
+
+
+@pytest.mark.parametrize("resumed_with", ["int4", "int2"])
+def test_differences_survive_a_restart(tmp_path, resumed_with):
     _, values, entries = merged(tmp_path, "int4")
     state = new_state(resumed_with)
     replay_journal(tmp_path, state, entries)
     state.stamp(0, 2)
-    assert [bytes_to_catch_up(state, values, n) for n in (0, 3)] == [0, expected]
+    assert [bytes_to_catch_up(state, values, n) for n in (0, 3)] == [0, 3 * encoded_size(SIZE, "int4")]
     assert state.differences[0].memory_bytes == 0

@@ -9,6 +9,7 @@ from in_process_world import World, make_model, train
 
 from hf_diloco.algorithm.codec import as_exact_bf16, decode
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
@@ -67,3 +68,27 @@ def test_run_begins_again_if_its_first_learner_leaves_during_the_upload(tmp_path
     assert [line["learner_id"] for line in world.tape("values")] == [1]
     assert "before it had sent its model of step 5" in world.tape("warning")[0]["text"]
     assert [(row["learner_id"], row["steps"]) for row in world.syncer.status()["learners"]] == [(1, 8)]
+
+
+def test_slow_first_learner_does_not_hold_up_a_fast_one(tmp_path, monkeypatch):
+    world = World(tmp_path, num_fragments=2, expected_learners=2)
+    carry, record = world.hub._carry, Traffic.record
+
+    def stall_upload(learner_id, message, payload, *, up):
+        if not (up and learner_id == 0 and isinstance(message, ms.SupplyFragment | ms.Supplied)):
+            carry(learner_id, message, payload, up=up)
+
+    def measure(self, member, message, now):
+        record(self, member, message, now)
+        member.upload_meter.seconds_per_byte = 10.0 if member.learner_id == 0 and not member.healed else 0.0
+
+    monkeypatch.setattr(world.hub, "_carry", stall_upload)
+    monkeypatch.setattr(Traffic, "record", measure)
+    models = make_model(width=16), make_model(width=16)
+    world.start(train, world, 0, steps=8, model=models[0])
+    wait_until(lambda: world.tape("join"), "the first learner")
+    world.start(train, world, 1, steps=8, model=models[1])
+    world.join()
+    assert [line["learner_id"] for line in world.tape("values")] == [1]
+    assert len(world.tape("layout")) == 1
+    assert all(row["tokens_merged"] for row in world.syncer.status()["learners"])

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import copy
 import threading
+from functools import partial
 
 import pytest
 import torch
+from children import wait_until
 from in_process_world import make_model, parameters
 from sharded_world import ShardedWorld
 from simulate import test_replay
 
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.shards import fragments_of, owner_of
+from hf_diloco.protocol.syncer import open_rounds
+from hf_diloco.protocol.syncer.link_policy import LinkSteps
+from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal
@@ -73,7 +78,36 @@ def test_single_shard_merges_replay_on_four_shards(tmp_path, monkeypatch):
         owner = owners[owner_of(merge.fragment_index, 4)]
         for one in merge.participants:
             ticket = owner.receive(*received[one.update_id]).ticket
-            owner.handle(sm.unpack(sm.pack(sm.AddUpdate(ticket, one.weight, stale_anchor=False))))
+            owner.handle(sm.unpack(sm.pack(sm.AddUpdate(ticket, one.weight, stale_anchor=False, round=merge.round))))
         updates = {one.learner_id: one.update_id for one in merge.participants}
-        owner.handle(sm.Merge(merge.round, merge.fragment_index, merge.version, updates, merge.shares))
+        owner.handle(sm.Merge(merge.round, merge.fragment_index, merge.version, updates, merge.shares, merge.formats))
         assert [report.digest for report in owner.poll()] == [merge.digest]
+
+
+@pytest.mark.parametrize("syncer_shards", [1, 2])
+def test_tape_with_changing_formats_and_late_updates_replays(tmp_path, monkeypatch, syncer_shards):
+    monkeypatch.setattr(test_replay, "STEPS", 100_000)
+    links = [LinkSteps(), LinkSteps()]
+    monkeypatch.setattr(Traffic, "_link_steps", lambda _, member: links[member.learner_id])
+    world = ShardedWorld(tmp_path, syncer_shards=syncer_shards, expected_learners=2, num_fragments=2, sync_every=4)
+    monkeypatch.setattr(open_rounds, "stale_discount", lambda num_missed: 0.5 if num_missed else 1.0)
+    enough = threading.Event()
+    start_learners(world, steps=test_replay.STEPS, until=enough)
+
+    def has_merged(formats):
+        return sum(line["formats"] == formats for line in world.tape("round")) >= 2
+
+    world.await_merges()
+    for links[1], formats in [
+        (LinkSteps(40, 8), ["int2", "int4"]),
+        (LinkSteps(1, 20), ["int8", "int2"]),
+        (LinkSteps(8, 200), ["int4", "bf16"]),
+    ]:
+        wait_until(partial(has_merged, formats), f"merges in {formats}")
+    wait_until(
+        lambda: any(one["discount"] < 1 for line in world.tape("round") for one in line["participants"]), "a discount"
+    )
+    enough.set()
+    world.join()
+    found = test_replay.replay(read_tape(world.directory.tape))[0].state.tensors()
+    assert all(torch.equal(found[name], value) for name, value in world.syncer.model()[0].items())

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-def share_of_diverged(num_diverged_tokens: int, num_round_tokens: int, num_missed_tokens: float) -> float:
+def share_of_diverged(num_diverged_tokens: float, num_round_tokens: float, num_missed_tokens: float) -> float:
     """Return d, given the tokens of the diverged updates, of their whole round, and of the merges that they missed."""
     return num_diverged_tokens / (num_missed_tokens + num_round_tokens)
 

@@ -75,6 +75,7 @@ class OuterOptimizer:
         self._nesterov = nesterov
         self._buffers: dict[str, Tensor] = {}  # b above
         self._orthogonalize: Callable[..., None] | None = None
+        self.upload_format = "fp32"  # of the next step's updates; their rounding noise is not amplified
         self._boost = 0.0
         self._boosts_fully = False
         self._is_balanced = False
@@ -88,11 +89,12 @@ class OuterOptimizer:
         With the `orthogonal` merge rule, a step overwrites the pseudogradient instead of allocating memory.
         """
         optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
+        optimizer.upload_format = config.wire_format
         optimizer._boost = config.outer_boost
         optimizer._boosts_fully = config.merge == "auto" and is_classifier(layout.shapes)
         optimizer._is_balanced = config.merge == "balanced"
         if is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
-            optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment, wire_format=config.wire_format)
+            optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment)
         return optimizer
 
     def step(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> None:
@@ -114,7 +116,7 @@ class OuterOptimizer:
             step = self.begin_step(name, num_learners, scale)
             pseudogradient = pseudogradients[name]
             if self._orthogonalize and step.orthogonalizes:
-                self._orthogonalize(pseudogradient, min_gain=step.min_gain)
+                self._orthogonalize(pseudogradient, wire_format=self.upload_format, min_gain=step.min_gain)
             if step.buffer is None:
                 for moving, delta in _slabs(step.value, pseudogradient):
                     yield moving.sub_(delta, alpha=step.lr)

@@ -22,7 +22,7 @@ class Work(Protocol):
     """The amount of training in an update."""
 
     @property
-    def tokens(self) -> int: ...
+    def tokens(self) -> float: ...
 
     @property
     def steps(self) -> int: ...
@@ -42,6 +42,15 @@ def update_weight(tokens: int, steps: int, *, is_diverged: bool) -> float:
     supplies the other square root. The update of a diverged learner is a whole model, and counts by its tokens.
     """
     return float(tokens) if is_diverged else steps * math.sqrt(tokens / steps)
+
+
+def stale_discount(num_missed: int) -> float:
+    """Return the factor of the weight of an update during which its learner could not follow ``num_missed`` merges.
+
+    It repeats what the others have learned meanwhile, and both its weight and its length grow with that time. After
+    this discount, it moves the model no further than an ordinary update.
+    """
+    return 1 / max(num_missed, 1) ** 2
 
 
 def share_of_step(increments: Mapping[int, Work], rates: Mapping[int, float]) -> float:

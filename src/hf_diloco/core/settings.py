@@ -109,7 +109,7 @@ class SyncerConfig:
     sync_every: int = _setting(
         DEFAULT_SYNC_EVERY,
         "Number of steps (H) between two merges of a fragment. Larger values use less bandwidth. By default, merges "
-        "are more frequent early in the run; an explicit value applies from the first step.",
+        "are more frequent early in the run and rarer on slow links; an explicit value applies from the first step.",
     )
     min_quorum: int = _setting(
         1,
@@ -154,7 +154,9 @@ class SyncerConfig:
         "outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
-        _DefaultText("bf16"), "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2."
+        _DefaultText("bf16"),
+        "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2. By default, slow links "
+        "switch to smaller formats.",
     )
     total_steps: int | None = _setting(
         None, "Global step at which the run ends. Default: taken from the first learner's script."

@@ -198,7 +198,7 @@ class FusedArithmetic(Arithmetic):
         delta = _Operand(merged, size)
         step = outer.begin_step("value", num_learners, scale)
         if step.orthogonalizes:
-            self.orthogonalize_(merged, fragment, wire_format, step.min_gain)
+            self.orthogonalize_(merged, fragment, outer.upload_format, step.min_gain)
         buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)
         lr = float(step.lr)
         momentum = float(step.momentum)

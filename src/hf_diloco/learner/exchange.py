@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import queue
+import random
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -35,6 +36,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.protocol.learner.state import Action, LearnerState, Operation
+from hf_diloco.protocol.link_meter import probes
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.saved_work import SavedWork
@@ -81,7 +83,8 @@ def decoded(
             for _ in decoded_slabs(payload, message.wire_format, num_values, out=value):
                 pass
         else:
-            _add_differences(value.copy_(anchor), payload, message.wire_format)
+            wire_formats = [*message.earlier_formats, message.wire_format] if payload.numel() else []
+            _add_differences(value.copy_(anchor), payload, wire_formats)
         found = digest(value)
         if correction is not None:
             write_correction(value, anchor, own, correction)
@@ -91,13 +94,19 @@ def decoded(
 
 
 @exact_denormals()
-def _add_differences(value: Tensor, payload: Tensor, wire_format: str) -> None:
+def _add_differences(value: Tensor, payload: Tensor, wire_formats: Sequence[str]) -> None:
     """Add any number of encoded differences to ``value``, one at a time so that it is rounded as at the syncer."""
-    num_bytes = encoded_size(len(value), wire_format)
-    for start in range(0, payload.numel(), num_bytes):
-        difference = payload[start : start + num_bytes].clone()  # decoding needs aligned memory
+    end = 0
+    for wire_format in wire_formats:
+        start, end = end, end + encoded_size(len(value), wire_format)
+        difference = payload[start:end].clone()  # decoding needs aligned memory
         for part, step in zip(slabs(value), decoded_slabs(difference, wire_format, len(value)), strict=True):
             part.add_(step)
+
+
+def _incompressible(num_bytes: int) -> Tensor:
+    """Return bytes that a compressing tunnel cannot shrink, without touching the script's random state."""
+    return torch.frombuffer(bytearray(random.Random(0).randbytes(num_bytes)), dtype=torch.uint8)
 
 
 @renamed(last_words="final_messages", settle="complete_boundary")
@@ -124,7 +133,7 @@ class Exchange:
         self._bytes_sent = self._bytes_received = 0  # payloads
         self._has_news = False  # the state has changed since the last pause
         self._changed = threading.Condition()
-        self._work: queue.SimpleQueue[LinkEvent | Callable[[], object] | None] = queue.SimpleQueue()
+        self._work: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._closing = threading.Event()
         self._threads = [
             threading.Thread(target=target, name=f"hf-diloco {name}", daemon=True)
@@ -262,10 +271,11 @@ class Exchange:
     def send(self, message: ms.Message, payload: Tensor | None = None) -> None:
         if self.data is not None and isinstance(message, ms.Update | ms.Progress | ms.Goodbye):
             self.data.report(is_last=isinstance(message, ms.Goodbye))
-        if payload is not None and self.progress.link.is_up:
+        if payload is not None and self.progress.link.is_up and not isinstance(message, ms.Probe):
             with self._changed:
                 self._bytes_sent += payload.numel()
-        self._link.send(message, payload)
+        num_bytes = 0 if payload is None else payload.numel()
+        self._link.send(self.progress.stamped(message, num_bytes, time.monotonic()), payload)
 
     def do_later(self, work: Callable[[], object]) -> None:
         """Run ``work`` in the background thread. Any exception is re-raised at the next training step."""
@@ -281,17 +291,14 @@ class Exchange:
         try:
             while not self._closing.is_set():
                 if (event := self._link.receive(_RECEIVE_SECONDS)) is not None:
-                    self._work.put(event)
+                    self._work.put(partial(self._on_event, event, time.monotonic()))
         except Exception as error:  # without this thread, the learner would train on and never be merged again
             self._fail(error)
 
     def _run(self) -> None:
         while (item := self._work.get()) is not None:
             try:
-                if callable(item):
-                    item()
-                else:
-                    self._on_event(item)
+                item()
             except Exception as error:
                 self._fail(error)
 
@@ -307,10 +314,10 @@ class Exchange:
             self.fatal = self.fatal or error
             self._notify()
 
-    def _on_event(self, event: LinkEvent) -> None:
+    def _on_event(self, event: LinkEvent, arrived_at: float) -> None:
         if isinstance(event, Received):
             try:
-                self._on_message(event.message, event.payload)
+                self._on_message(event.message, event.payload, arrived_at)
             finally:
                 event.release()
             return
@@ -336,7 +343,10 @@ class Exchange:
                 self.progress.link_down(time.monotonic(), is_starting=event.is_starting)
             self._notify()
 
-    def _on_message(self, message: ms.Message, payload: Tensor | None) -> None:
+    def _on_message(self, message: ms.Message, payload: Tensor | None, arrived_at: float) -> None:
+        if isinstance(message, ms.Welcome):
+            for probe in probes(message):
+                self.send(probe, _incompressible(probe.num_bytes) if probe.num_bytes else None)
         if request := self.constants.handle(message, payload):
             self.send(request)
         if isinstance(message, ms.Notice):
@@ -365,7 +375,7 @@ class Exchange:
         with self._changed:
             if isinstance(message, ms.DataLease) and self.data is not None:
                 self.data.cursor.receive(message, time.monotonic())
-            action = self.progress.handle(message, time.monotonic())
+            action = self.progress.handle(message, arrived_at)
             self._notify()
         if isinstance(action, Arrival):
             if payload is None:

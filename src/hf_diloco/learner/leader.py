@@ -34,6 +34,7 @@ from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.rank import Rank, never
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.model.digests import sample_digest
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
@@ -122,6 +123,7 @@ class Leader(Rank):
             bookmark=bookmark,
             resumed_at=resumed_at,
             run_key=resumed_from,
+            weights_digest=sample_digest(parameters.trainable, parameters.shared_digests()),
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=training,
         )
@@ -453,9 +455,14 @@ class Leader(Rank):
             return Control.ABORT
         exchange.check()
         for report in exchange.final_messages():
+            is_uploading = exchange.queued_bytes() > 0
             send_files(exchange, self._changed_files)
             send_statistics(exchange, self._parameters)
             exchange.send(report, _EMPTY)  # stays ordered after the statistics
+            if is_uploading:
+                # This copy overtakes a long upload, during which the syncer would take the learner for idle and end the
+                # run without it. The final merges then wait for updates that are queued after the statistics.
+                exchange.send(report)
         self._final_wait.waiting_for("the final merges" if progress.link.is_up else "a new connection to the syncer")
         away_seconds = self._seconds_without_syncer()
         if away_seconds > self._plugin.lost_timeout_seconds:

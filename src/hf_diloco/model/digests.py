@@ -1,15 +1,17 @@
-"""Hashes frozen tensors, so that learners can check that they loaded the same base model."""
+"""Hashes tensors, so that learners can check that they loaded the same base model."""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 
 import torch
 import xxhash
-from torch import Tensor
+from torch import Tensor, nn
 
 _DOWNLOAD_SIZE = 1 << 22  # values
 _CONVERSION_SIZE = 1 << 16  # values; small enough for the processor's cache
+_SAMPLE_SIZE = 256  # values per tensor
 
 
 def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = False) -> bytes:
@@ -27,3 +29,17 @@ def hash_tensor(tensor: Tensor, shape: tuple[int, ...], *, is_legacy: bool = Fal
             target = scratch if values.shape == scratch.shape else scratch[: len(values)]
             digest.update(content[: target.copy_(values).nbytes])
     return digest.digest()
+
+
+def sample_digest(trainable: Mapping[str, Tensor], frozen_digests: Mapping[str, str]) -> str:
+    """Identify a model's weights by the first values of each trainable tensor, without involving other ranks.
+
+    Returns an empty string if this rank cannot read those values, as with ZeRO-3.
+    """
+    digest = xxhash.xxh3_128(repr(sorted(frozen_digests.items())).encode())
+    for _, tensor in sorted(trainable.items()):
+        local = tensor.to_local() if hasattr(tensor, "to_local") else tensor  # the syncer should not import DTensor
+        if type(local) not in (Tensor, nn.Parameter) or not local.numel():
+            return ""
+        digest.update(hash_tensor(local.detach().reshape(-1)[:_SAMPLE_SIZE], ()))
+    return digest.hexdigest()

@@ -25,7 +25,7 @@ _BARS = "▁▂▃▄▅▆▇█"
 _BOTTLENECKS: dict[str | None, str] = {
     "cpu": "limited by the syncer's CPU: add cores or --syncer-shards, or resume with a higher --sync-every",
     "disk": "limited by the syncer's disk: use a faster --run-dir, or resume with a smaller --wire-format",
-    "network": "limited by the network: resume with a smaller --wire-format or a higher --sync-every",
+    "network": "limited by the network",
 }
 
 
@@ -111,6 +111,9 @@ def merges_line(status: Status) -> str:
     if status.is_behind:
         parts.append(f"every {count(status.effective_sync_every)} steps instead of {count(status.sync_every)}")
         parts += [_BOTTLENECKS[status.bottleneck]] if status.bottleneck in _BOTTLENECKS else []
+        may_shrink = "wire_format" in status.automatic_settings or status.wire_format == "int2"
+        if status.bottleneck == "network" and not may_shrink:
+            parts[-1] += ": resume with --wire-format auto"
     if status.state == "training" and status.learners_needed is not None:
         parts.append(f"waiting for {status.learners_needed} learners (min_quorum), {count(status.learners_here)} ready")
     if status.unavailable_shards and status.state != "waiting":
@@ -293,7 +296,7 @@ def note(learner: LearnerStatus) -> str:
     }
     parts = [word(learner.note, 200)] if learner.note else []
     if learner.needed_bytes_per_second and learner.state == "training":
-        parts.append(f"its link limits the merges and would need {size(learner.needed_bytes_per_second)}/s")
+        parts.append(f"its link is too slow to help: it must download {size(learner.needed_bytes_per_second)}/s")
     return ", ".join(parts + [f"{name} {count(value)}" for name, value in counts.items() if value])
 
 

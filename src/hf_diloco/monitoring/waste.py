@@ -15,8 +15,8 @@ class _Cause(Enum):
 
     RESET = "faulty learners were reset. Check their learning rate, data and hardware."
     OVERWRITTEN = (
-        "merged fragments replaced the learners' unmerged steps. If a link is slow, use a smaller --wire-format or "
-        "a higher --sync-every. A run with --on-arrival overwrite loses more than one with --on-arrival carry."
+        "merged fragments replaced the learners' unmerged steps. If a link is slow, leave --wire-format and "
+        "--max-grace-seconds unset. A run with --on-arrival overwrite loses more than one with --on-arrival carry."
     )
     EVICTED = "learners were evicted before their steps were merged."
     INTERRUPTED = (

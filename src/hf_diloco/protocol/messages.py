@@ -44,6 +44,28 @@ class Shares(NamedTuple):
     diverged_share: float = 0.0  # how far the parameters move toward the mean of the diverged learners
 
 
+class Formats(NamedTuple):
+    """The wire formats of one merge."""
+
+    upload: str  # the least precise among its updates
+    download: str
+
+
+class Stamp(NamedTuple):
+    """When a message was sent, on the sender's clock, and the size of its payload."""
+
+    sent_at: float
+    num_bytes: int
+    download_seconds_per_byte: float | None = None  # from a learner that has measured it
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stamped:
+    """A message from which the receiver measures the link. See :mod:`hf_diloco.protocol.link_meter`."""
+
+    stamp: Stamp | None = field(default=None, compare=False, repr=False)
+
+
 # ---------------------------------------------------------------------------------------------- learner -> syncer
 
 
@@ -69,6 +91,7 @@ class Hello:
     resumed_at: int = 0  # the global step of its checkpoint
     run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
     kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
+    weights_digest: str = ""  # equal for learners that loaded the same weights; empty if unknown
     saved_work: SavedWork | None = None  # of its checkpoint, until it has received global parameters
     training: TrainingSpec | None = None  # None if the optimizer is unknown
     schedule: tuple[Schedule, int] | None = None  # of its last `ScheduleApplied`, which may have been lost
@@ -83,6 +106,13 @@ class Hello:
         """For the tape: each version, the inner step at which it was applied, and a 1 if it is in ``kept``."""
         arrivals = [[*version, at_step] for version, at_step in zip(self.held, self.applied_at, strict=False)]
         return [[*arrival, 1] if index in self.kept else arrival for index, arrival in enumerate(arrivals)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Probe(Stamped):
+    """Lets the syncer measure the upload. One without a payload announces those with one, whose content is ignored."""
+
+    num_bytes: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +158,7 @@ class Supplied:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Progress:
+class Progress(Stamped):
     """A learner's progress report, sent at most 20 times per second."""
 
     global_step: int
@@ -151,7 +181,7 @@ class Alive:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Update:
+class Update(Stamped):
     """A learner's pseudogradient for one fragment, in reply to :class:`Ask`. The payload is empty if ``steps`` is 0."""
 
     round: RoundId
@@ -167,7 +197,7 @@ class Update:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Applied:
+class Applied(Stamped):
     """Acknowledges that the learner has applied a global update."""
 
     fragment_index: int
@@ -275,7 +305,7 @@ class Goodbye:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Welcome:
+class Welcome(Stamped):
     """Admits the learner and sends it the run's settings."""
 
     incarnation: int  # of the syncer
@@ -297,6 +327,7 @@ class Welcome:
     ancestry: Ancestry = field(default_factory=Ancestry)
     weight_decay_factor: float = 1.0  # until the first `SetSchedule`; see learner/weight_decay.py
     total_tokens: int | None = None  # if set, `Schedule.progress` ends training instead of `total_steps`
+    probe_bytes: int = 0  # the size of each `Probe` that the learner should send
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -341,12 +372,14 @@ class Start:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ask:
+class Ask(Stamped):
     """Asks a learner to send its update for a fragment at the next step boundary."""
 
     round: RoundId
     fragment_index: int
     version: Version = _NO_VERSION  # the current one, which a diverged learner must hold before it answers
+    wire_format: str = ""  # of the update; empty for that of `Welcome`
+    interval_steps: int = 0  # between this learner's updates of a fragment, if the links make that longer than H
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -402,7 +435,7 @@ class RoundClosed:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Publication:
+class Publication(Stamped):
     """Publishes a new version of a fragment.
 
     The payload is the fp32 value, or the encoded differences of all merges since ``base``, concatenated in order.
@@ -419,7 +452,8 @@ class Publication:
     closed_round: RoundId | None  # the fragment's newest closed round; older unmerged updates will never be merged
     # learners in the latest merge; this field and the following ones are set with the payload
     num_participants: int = 0
-    wire_format: str = ""
+    wire_format: str = ""  # of the value, or of the last difference
+    earlier_formats: tuple[str, ...] = ()  # of the differences before the last
     digest: str = ""  # of the value after applying
     keeps_local: bool | None = None  # a replay dictates `Applied.keeps_local`
 
@@ -507,7 +541,7 @@ class ShardControl:
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
-    | SetSchedule | ScheduleApplied | TrainedExamples
+    | SetSchedule | ScheduleApplied | TrainedExamples | Probe
     | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl

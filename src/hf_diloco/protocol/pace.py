@@ -90,6 +90,7 @@ class Pace:
         self.quorum_seconds = Average()  # from opening to quorum
         self.sync_seconds = Average()  # from closing to applied
         self.round_seconds = Average()  # from opening to merged
+        self.interval: float = config.sync_every  # longer on slow links
 
     def grace_seconds(self, *, step_seconds: float, slowest_seconds: float) -> float:
         """Return the grace window from Eq. 3 of the paper, with ``slowest_seconds`` as a lower bound.
@@ -112,7 +113,7 @@ class Pace:
         """Return the longest grace window: the run's setting, or by default about two merge intervals."""
         if self._config.max_grace_seconds is not None:
             return self._config.max_grace_seconds
-        return max(2 * self._config.sync_every * step_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
+        return max(2 * self.interval * step_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
         """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.

@@ -149,6 +149,7 @@ class AddUpdate(_Message, frozen=True):
     ticket: int
     weight: float
     stale_anchor: bool
+    round: RoundId | None = None  # if the update joins a later round than its own
 
 
 class DropUpdate(_Message, frozen=True):
@@ -171,6 +172,7 @@ class Merge(_Message, frozen=True):
     version: Version
     updates: dict[int, str]
     shares: ms.Shares | None = None
+    formats: ms.Formats | None = None
 
 
 class Merged(_Message, frozen=True):

@@ -18,9 +18,9 @@ from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implie
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.members import Member, Members
-from hf_diloco.protocol.syncer.open_rounds import DueFragments
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu

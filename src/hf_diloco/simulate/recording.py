@@ -16,7 +16,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.data_records import Allotment, DataPlan
-from hf_diloco.protocol.messages import RoundId, Shares, Version
+from hf_diloco.protocol.messages import Formats, RoundId, Shares, Version
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.simulate.spool import Spool, SpooledQueue
 from hf_diloco.storage import events
@@ -41,6 +41,8 @@ class Cut(_Record, frozen=True):
     arithmetic: str = Arithmetic.name  # of its merge
     norm: float = 0.0
     diverged_at: int | None = None
+    wire_format: str = ""  # empty for the run's setting
+    discount: float = 1.0
 
 
 class Arrival(_Record, frozen=True):
@@ -61,6 +63,7 @@ class Merge(_Record, frozen=True):
     digest: str
     cuts: list[Cut]
     shares: Shares | None = None
+    formats: Formats | None = None
 
     def __str__(self) -> str:
         return f"the merge of fragment {self.fragment_index} at step {self.version.outer_step} (line {self.line})"
@@ -274,7 +277,7 @@ class Recording:
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index
         round_id = event.round
-        merge = Merge(number, index, event.version, event.digest, [], event.shares)
+        merge = Merge(number, index, event.version, event.digest, [], event.shares, event.formats)
         arithmetic = event.arithmetic or Arithmetic.name
         for one in event.participants:
             process = self._by_incarnation.get(one.incarnation)
@@ -290,6 +293,8 @@ class Recording:
                 arithmetic,
                 one.norm,
                 one.diverged_at,
+                one.wire_format,
+                one.discount,
             )
             process.is_reseeded = event.arithmetic is not None or self.is_simulated
             process.operations[index].put((*cut.anchor, number), cut)

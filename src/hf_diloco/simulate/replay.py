@@ -191,7 +191,7 @@ class Replay:
         learner.halts_at = 0
         learner.requested.clear()  # requests in flight were lost with the previous connection
         welcome = run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan)
-        welcome = replace(welcome, syncer_shards=1)  # the replay owns all fragments itself
+        welcome = replace(welcome, syncer_shards=1, probe_bytes=0)  # the replay owns all fragments itself
         self._send(learner, welcome)
         learner.welcome = replace(welcome, data=learner.recorded.data_plan)
         if learner.recorded is self._recording.initializer and not self.initial_model.complete:
@@ -270,11 +270,11 @@ class Replay:
                 weight = token_weight(cut.tokens, cut.steps)
             else:
                 weight = update_weight(cut.tokens, cut.steps, is_diverged=cut.diverged_at is not None)
-            norm = self._executor.add(received, weight, stale_anchor=is_stale)
+            norm = self._executor.add(received, weight * cut.discount, stale_anchor=is_stale)
             deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
             updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
-        self._executor.merge(merge.cuts[0].round, index, merge.version, updates, merge.shares)
+        self._executor.merge(merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats)
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")
         self._on_merge()
@@ -356,7 +356,7 @@ class Replay:
                     "updates. Its connection failed at that moment, or the tape was modified."
                 )
             learner.requested.add(index)
-            self._send(learner, ms.Ask(round=operation.round, fragment_index=index))
+            self._send(learner, ms.Ask(round=operation.round, fragment_index=index, wire_format=operation.wire_format))
         elif (index, operation.version) in self._values:
             learner.requested.add(index)
             value, digest = self._values[index, operation.version]

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
+import torch
 from torch import Tensor
 
 import hf_diloco
@@ -27,9 +28,11 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.protocol.learner.state import Action, LearnerState, Operation, OperationKind
+from hf_diloco.protocol.link_meter import probes, stamped
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.syncer.ending import SaveFinal
 from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
+from hf_diloco.protocol.syncer.link_policy import LinkPlan
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
@@ -90,17 +93,18 @@ class Speed:
 class _Channel:
     """One direction of a connection. Payloads queue for its bandwidth, and other messages may overtake them."""
 
-    def __init__(self, bytes_per_second: float, generator: random.Random) -> None:
-        self._bytes_per_second = bytes_per_second
+    def __init__(self, generator: random.Random, *, is_upload: bool) -> None:
         self._generator = generator
+        self._is_upload = is_upload
         self._busy_until = 0.0
 
     def arrival_time(self, now: float, payload: Tensor | None, speed: Speed) -> float:
         """Queue a message that is sent at ``now``, and return when it arrives."""
         if payload is None:
             return now + speed.link_seconds
-        transfer_seconds = speed.vary(payload.nbytes / self._bytes_per_second, self._generator)
-        self._busy_until = max(self._busy_until, now) + transfer_seconds
+        upload_rate = speed.upload_bytes_per_second or speed.bytes_per_second
+        rate = upload_rate if self._is_upload else speed.bytes_per_second
+        self._busy_until = max(self._busy_until, now) + speed.vary(payload.nbytes / rate, self._generator)
         return self._busy_until + speed.link_seconds
 
 
@@ -165,6 +169,11 @@ class VirtualRun:
         """The syncer's global step."""
         return self._rounds.outer_step
 
+    @property
+    def link_plan(self) -> LinkPlan:
+        """The formats and intervals that the run uses now."""
+        return self._rounds.traffic.plan
+
     def run(self, until: float = math.inf) -> None:
         """Run the simulation to completion, or until the given virtual time."""
         while not self.is_over and self._queue[0][0] <= until:
@@ -198,6 +207,10 @@ class VirtualRun:
     def pause(self, learner_id: int, seconds: float) -> None:
         """Lengthen a learner's current step by ``seconds`` without disconnecting it."""
         self._learners[learner_id].paused_seconds += seconds
+
+    def set_speed(self, learner_id: int, speed: Speed) -> None:
+        """Change a learner's speed for the steps and transfers that have not begun or been queued yet."""
+        self._learners[learner_id].speed = speed
 
     def _restart(self, dead: VirtualLearner) -> None:
         number = int(dead.hello.incarnation.rpartition("-")[2]) + 1
@@ -277,11 +290,16 @@ class VirtualRun:
             if isinstance(action, ms.Send):
                 self._send(action)
             elif isinstance(action, AcceptUpdate):
-                self._accept(stale_anchor=action.stale_anchor)
+                self._accept(action)
             elif isinstance(action, MergeRound):
                 self._detector.close(action.round)
                 self._executor.merge(
-                    action.round, action.fragment_index, action.version, dict(action.participants), action.shares
+                    action.round,
+                    action.fragment_index,
+                    action.version,
+                    dict(action.participants),
+                    action.shares,
+                    action.formats,
                 )
                 self._keep_difference(action.fragment_index)
                 self._record_merge(action)
@@ -302,14 +320,23 @@ class VirtualRun:
         newest = differences.newest()
         differences.stored(lambda: newest)
 
-    def _accept(self, *, stale_anchor: bool) -> None:
+    def _accept(self, action: AcceptUpdate) -> None:
         assert self._arrived is not None
         learner, checked = self._arrived
+        checked = checked.in_round(action.round)
         update, loss = checked.update, self._losses.get(learner.learner_id)
-        weight = self.state.weight(update)
-        norm = self._executor.add(checked, weight, stale_anchor=stale_anchor)
+        weight = self.state.weight(update) * action.discount
+        norm = self._executor.add(checked, weight, stale_anchor=action.stale_anchor)
         self._participants.setdefault(update.round, []).append(
-            participant(learner.learner_id, update, tokens_trained=learner.tokens, loss=loss, weight=weight, norm=norm)
+            participant(
+                learner.learner_id,
+                update,
+                tokens_trained=learner.tokens,
+                loss=loss,
+                weight=weight,
+                norm=norm,
+                discount=action.discount,
+            )
         )
 
     def _record(self, event: events.Event) -> None:
@@ -319,10 +346,12 @@ class VirtualRun:
     def _record_merge(self, merge: MergeRound) -> None:
         index = merge.fragment_index
         participants = self._participants.pop(merge.round)
-        num_bytes = encoded_size(self.run_spec.layout.fragments[index].num_parameters, self.run_spec.config.wire_format)
+        size = self.run_spec.layout.fragments[index].num_parameters
+        num_bytes = encoded_size(size, self.state.differences[index].newest_format)
+        bytes_received = sum(encoded_size(size, one.wire_format) for one in participants)
         arithmetic = self.state.arithmetic.name
         report = sm.Merged(merge.round, self.state.digests[index], [], num_bytes, None, 0.0, arithmetic=arithmetic)
-        self._record(round_event(merge, report, participants, num_bytes * len(participants)))
+        self._record(round_event(merge, report, participants, bytes_received))
 
     def _send(self, action: ms.Send) -> None:
         message = action.message
@@ -371,9 +400,8 @@ class VirtualLearner:
 
     def connect(self) -> None:
         """Connect to the syncer."""
-        download = self.speed.bytes_per_second
-        upload = self.speed.upload_bytes_per_second or download
-        self.link = _Connection(_Channel(upload, self._link_jitter), _Channel(download, self._link_jitter))
+        jitter = self._link_jitter
+        self.link = _Connection(_Channel(jitter, is_upload=True), _Channel(jitter, is_upload=False))
         self._send_to_syncer(self._progress.link_up())
 
     def disconnect(self) -> None:
@@ -384,10 +412,12 @@ class VirtualLearner:
     def send(self, message: ms.Message, payload: Tensor | None) -> None:
         """Deliver a message from the syncer to this learner after the simulated transfer."""
         if self.link is not None:
+            message = stamped(message, 0 if payload is None else payload.nbytes, self._run.now)
             self._deliver(self.link.download, payload, lambda: self._receive(message, payload))
 
     def _send_to_syncer(self, message: ms.Message, payload: Tensor | None = None) -> None:
         if self.link is not None:
+            message = self._progress.stamped(message, 0 if payload is None else payload.nbytes, self._run.now)
             self._deliver(self.link.upload, payload, lambda: self._run.receive(self, message, payload))
 
     def _deliver(self, channel: _Channel, payload: Tensor | None, arrive: Callable[[], None]) -> None:
@@ -396,6 +426,11 @@ class VirtualLearner:
         self._run.at(arrives_at, lambda: arrive() if self.link is link else None)
 
     def _receive(self, message: ms.Message, payload: Tensor | None) -> None:
+        if isinstance(message, ms.Welcome):
+            for probe in probes(message):
+                self._send_to_syncer(
+                    probe, torch.empty(probe.num_bytes, dtype=torch.uint8) if probe.num_bytes else None
+                )
         action = self._progress.handle(message, self._run.now)
         if isinstance(action, Arrival):
             assert payload is not None

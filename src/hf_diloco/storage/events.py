@@ -96,6 +96,8 @@ class Participant(Struct, kw_only=True):
     norm: float = 0.0
     diverged_at: int | None = None  # see `messages.Update`
     learning_rate: float | None = None
+    wire_format: str = ""  # empty before release 0.6.0, when it was always the run's setting
+    discount: float = 1.0  # included in `weight`; below 1 if the learner's link could not follow the merges
 
     @property
     def incarnation(self) -> str:
@@ -122,6 +124,7 @@ class Round(Event, kw_only=True, tag="round"):
     update_seconds: float = 0.0  # spent on checking and adding the updates
     arithmetic: str | None = None  # the merge implementation, which a replay must match; None before release 0.3.0
     shares: ms.Shares | None = None  # None for the paper's rule, which all merges followed before release 0.5.0
+    formats: ms.Formats | None = None  # None if both are the run's setting
 
 
 class Applied(Event, kw_only=True, tag="applied"):

@@ -13,6 +13,7 @@ from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
+from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.protocol.syncer.flow import min_num_fragments
@@ -138,6 +139,7 @@ class RunSpec:
             start_timeout_seconds=config.start_timeout_seconds,
             local_mix=config.local_mix,
             weight_decay_factor=config.weight_decay_factor,
+            probe_bytes=probe_bytes(self.layout.num_parameters),
             save_every=config.save_every,
             data=plan,
             syncer_shards=config.syncer_shards,

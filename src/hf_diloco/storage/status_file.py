@@ -66,7 +66,7 @@ class LearnerStatus(Struct, kw_only=True):
     learning_rate: Annotated[float | None, _help("Latest learning rate of the inner optimizer.")] = None
     wire_format: str | None = None  # of its uploads
     sync_every: Annotated[float | None, _help("Steps between two of the learner's updates of a fragment.")] = None
-    needed_bytes_per_second: Annotated[float | None, _help("Bandwidth needed, while its link limits merges.")] = None
+    needed_bytes_per_second: Annotated[float | None, _help("Download rate needed, if its link is too slow.")] = None
 
     @property
     def host_name(self) -> str:
@@ -138,6 +138,8 @@ class Status(Struct, kw_only=True):
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
     seconds_since_merge: Annotated[float | None, _help("Time without a merge. Grows while the run is stalled.")] = None
     stalled_because: str | None = None  # the cause and the remedy, in the state "silent"
+    automatic_settings: list[str] = field(default_factory=list)  # those that follow the links
+    step_seconds: Annotated[float | None, _help("Duration of a step on the learner that sets the pace.")] = None
 
     @property
     def is_local(self) -> bool:

@@ -19,10 +19,12 @@ from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import SaveFinal
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
+from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.storage import events
 from hf_diloco.storage.fragment_files import write_initial
 from hf_diloco.storage.global_model.initialization import InitialModel
@@ -87,6 +89,7 @@ class RunCoordinator:
             store_remote=partial(write_initial, self._shards.incoming),
         )
         self.initial_model = InitialModel()
+        self._supplier_id = run_spec.learner_id  # or a learner with the same weights and a faster link
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
         self.num_restarts = resumption.num_restarts  # of the syncer, after it died
@@ -154,14 +157,14 @@ class RunCoordinator:
     @property
     def has_lost_first_learner(self) -> bool:
         """Whether the learner that defined a new run was refused, or left before it had sent the initial model."""
-        return not self.initial_model.complete and not self._is_connected(self.run_spec.learner_id)
+        return not self.initial_model.complete and not self._is_connected(self._supplier_id)
 
     def abandon(self) -> None:
         """Give up a run that has no initial model, and disconnect its learners so that they introduce themselves again.
 
         Another learner cannot send the model instead: the run's step and data position belong to the first one's.
         """
-        first, step = self.run_spec.learner_id, self.run_spec.hello.resumed_at
+        first, step = self._supplier_id, self.run_spec.hello.resumed_at
         if step and first in self.rounds.members:
             self._tape.warn(
                 f"Learner {first} disconnected before it had sent its model of step {step}. The run begins again with "
@@ -221,7 +224,7 @@ class RunCoordinator:
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
         run_key = self.ancestry.run_key(self.run_spec.length)
         welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
-        self._links.send(to_welcome, welcome)
+        self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
             self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))
         of_other_run = checkpoint_warning(learner_id, hello, self.ancestry, self.run_spec, self.outer_step)
@@ -285,7 +288,7 @@ class RunCoordinator:
         """Handle a message from an admitted learner. Raise ``MessageError`` if it is invalid."""
         if not self._is_connected(learner_id):
             return  # it was rejected, or has not sent its Hello
-        self.ledger.bytes_received += 0 if payload is None else payload.numel()
+        self.ledger.bytes_received += 0 if payload is None or isinstance(message, ms.Probe) else payload.numel()
         if isinstance(message, ms.Alive | ms.Progress | ms.DataReport):
             self.hangs.record_progress(learner_id, time.monotonic())
         match message:
@@ -298,6 +301,8 @@ class RunCoordinator:
                 self.progress.acknowledge(learner_id, message)
             case ms.DataReport():
                 self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
+            case ms.Probe():
+                self._handle(learner_id, message)
             case ms.TrainedExamples():
                 self.overlap.take(learner_id, message)
             case ms.Evaluated():
@@ -341,8 +346,8 @@ class RunCoordinator:
         self.evaluations.request_if_due(self.outer_step)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
-        if not self.initial_model.complete and learner_id != self.run_spec.learner_id:
-            return  # it answers the request of a run that was abandoned
+        if not self.initial_model.complete and learner_id != self._supplier_id:
+            return  # it answers the request of a run that was abandoned, or a faster learner has taken over
         if self.initial_model.take(message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._constants.answer_all(supplier=learner_id)
@@ -433,7 +438,9 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
-            self.health.record_merge(merge, self.rounds.members.values(), time.monotonic())
+            self.health.record_merge(
+                merge, self.rounds.members.values(), time.monotonic(), self.rounds.traffic.is_awaited
+            )
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
     def _perform(self, actions: Iterable[Action]) -> None:
@@ -443,7 +450,7 @@ class RunCoordinator:
                 case ms.Send():
                     self._send(action)
                 case AcceptUpdate():
-                    self._updates.accept(stale_anchor=action.stale_anchor)
+                    self._updates.accept(action)
                 case RejectUpdate():
                     self.ledger.account(action.learner_id).reject(action.reason, time.monotonic())
                     self._tape.record(events.Late(learner_id=action.learner_id, reason=action.reason))
@@ -451,6 +458,10 @@ class RunCoordinator:
                     self._on_committed(self._updates.merge(action))
                 case DiscardRound():
                     self._updates.discard(action.round)
+                case ReplaceSupplier():
+                    self._supplier_id = action.new_id
+                    reason = f"learner {action.new_id} has the same weights and uploads them faster"
+                    self._links.drop(action.old_id, reason)  # which empties its queue
                 case RetireLearner():
                     self.ledger.retire(action.learner_id)
                     self._updates.detector.forget(action.learner_id)
@@ -470,10 +481,11 @@ class RunCoordinator:
         if isinstance(message, ms.Publication):
             message = replace(message, num_participants=len(self.ledger.last_participants))
             if message.fragment_index in self.state.remote:
-                self._shards.publish(action.learner_ids, message)
+                self._shards.publish(action.learner_ids, replace(message, stamp=ms.Stamp(time.monotonic(), 0)))
                 return
             message, payload = self.state.fill(message)
             self.ledger.bytes_sent += len(action.learner_ids) * payload.numel()
+        message = stamped(message, 0 if payload is None else payload.numel(), time.monotonic())
         self._links.send(list(action.learner_ids), message, payload)
 
     def wake_at(self, now: float) -> float:

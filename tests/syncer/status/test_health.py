@@ -72,7 +72,7 @@ def shown(status):
         ({"max_grace_seconds": 10.0}, {}, "--max-grace-seconds"),
         ({}, {"step_seconds": 3 * STEP_SECONDS}, "smaller batch"),
         ({}, {"fragments": [HeldFragment(reachable=False)] * NUM_FRAGMENTS}, "--advertise"),
-        ({}, {}, "--wire-format"),
+        ({}, {}, "hf-diloco doctor"),
     ],
 )
 def test_missed_merges_are_explained_once(tmp_path, settings, changes, remedy):

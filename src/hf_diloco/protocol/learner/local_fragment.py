@@ -204,6 +204,8 @@ class LocalFragment:
         # Count from the first request: nothing can be merged while the syncer is down or lacks a quorum.
         if self.shipped is not None or self.cut is not None or self.asked_at is None:
             return False
+        if self.ask is not None and self.diverged_at is not None:  # the answer has been waiting for a slow download
+            return False
         return steps - max(self.accounted_steps, self.asked_at) > _CARRY_LIMIT * sync_every
 
     def check_divergence(self, steps: int, sync_every: int, *, is_connected: bool) -> None:

@@ -44,6 +44,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
+from hf_diloco.protocol.link_meter import LinkMeter, stamped
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.saved_work import SavedWork, SentWork, Work
 from hf_diloco.protocol.schedule import Schedule
@@ -102,6 +103,8 @@ class LinkState:
     num_connections: int = 0
     down_since: float = 0.0  # or when the syncer last answered that it is starting
     sent_reason: str | None = None  # the leaving reason last sent on this connection
+    download_meter: LinkMeter = field(default_factory=LinkMeter)
+    interval_steps: int = 0  # of the last `Ask`
 
     @property
     def was_up(self) -> bool:
@@ -172,6 +175,12 @@ class LearnerState:
         return any(fragment.applied.version.incarnation for fragment in self.fragments)
 
     @property
+    def _interval_steps(self) -> int:
+        """The number of steps between two of this learner's updates of a fragment."""
+        assert self.welcome is not None
+        return max(self.welcome.sync_every, self.link.interval_steps)
+
+    @property
     def has_final_values(self) -> bool:
         """Whether the run has finished and all final global updates have been applied or scheduled."""
         return self.released and all(fragment.arrival is None for fragment in self.fragments)
@@ -207,6 +216,10 @@ class LearnerState:
         accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
         return replace(report, tokens_accounted=accounted)
 
+    def stamped(self, message: ms.Message, num_bytes: int, now: float) -> ms.Message:
+        """Add the measurements of the link to a message that is about to be sent with ``num_bytes`` of payload."""
+        return stamped(message, num_bytes, now, self.link.download_meter.seconds_per_byte)
+
     def saved_work(self) -> SavedWork:
         """Describe the steps of this process for a checkpoint.
 
@@ -234,6 +247,7 @@ class LearnerState:
         self.link.is_up = True
         self.link.num_connections += 1
         self.link.sent_reason = None
+        self.link.download_meter.reconnect()
         for fragment in self.fragments:
             fragment.ask = fragment.arrival = None
             fragment.reconnect()
@@ -269,7 +283,7 @@ class LearnerState:
 
         Args:
             message: The message.
-            now: Seconds on a monotonic clock.
+            now: The time of its arrival, in seconds on a monotonic clock.
 
         Returns:
             The action to perform immediately, if any.
@@ -278,6 +292,7 @@ class LearnerState:
             LearnerRefusedError: The syncer serves a different run.
             MessageError: The message refers to an unknown fragment.
         """
+        self.link.download_meter.record(message, now)
         match message:
             case ms.Welcome():
                 self._on_welcome(message)
@@ -292,6 +307,7 @@ class LearnerState:
             case ms.Publication():
                 return self._on_publication(message)
             case ms.Ask():
+                self.link.interval_steps = message.interval_steps
                 return self._fragment(message.fragment_index).ask_for(message, self.counters.steps, now)
             case ms.RoundClosed():
                 self._fragment(message.fragment_index).close(message.round, is_missed=message.is_missed)
@@ -322,6 +338,7 @@ class LearnerState:
     def _on_welcome(self, message: ms.Welcome) -> None:
         if self.welcome is None:
             self.fragments = [LocalFragment(index) for index in range(message.num_fragments)]
+            self.link.download_meter.set_layout(message.num_fragments, message.syncer_shards)
         elif self.welcome.num_fragments != message.num_fragments:
             raise LearnerRefusedError(
                 f"The syncer now serves a different run, with {message.num_fragments} fragments instead of "
@@ -473,10 +490,10 @@ class LearnerState:
         assert fragment.arrival is not None
         carries = self.welcome.on_arrival == "carry"
         arrival = fragment.arrival
-        is_stale = fragment.carries_too_much(self.counters.steps, self.welcome.sync_every)
+        is_stale = fragment.carries_too_much(self.counters.steps, self._interval_steps)
         has_progress = self.has_trained or fragment.diverged_at is not None  # the latter may be from a checkpoint
         keeps = carries and has_progress and not is_stale
-        keeps_local = keeps and fragment.keeps_local(self.counters.steps, self.welcome.sync_every)
+        keeps_local = keeps and fragment.keeps_local(self.counters.steps, self._interval_steps)
         fragment.record_arrival(self.counters.steps, keeps_local=keeps_local)
         settled = fragment.take(discards_progress=not keeps)
         if keeps_local:
@@ -528,7 +545,7 @@ class LearnerState:
                 actions.append(ms.WasReset(at_step=self.counters.steps))
         if steps and self.welcome is not None and self.welcome.on_arrival == "carry":
             for fragment in self.fragments:
-                fragment.check_divergence(self.counters.steps, self.welcome.sync_every, is_connected=self.link.is_up)
+                fragment.check_divergence(self.counters.steps, self._interval_steps, is_connected=self.link.is_up)
         if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
             actions.append(self.report())
         elif not steps and self.counters.tokens_overwritten > overwritten_before:
@@ -548,7 +565,7 @@ class LearnerState:
             steps=self.counters.steps - fragment.accounted_steps,
             tokens=self.counters.tokens - fragment.accounted_tokens,
             anchor=cut.version,
-            wire_format=self.welcome.wire_format,
+            wire_format=ask.wire_format or self.welcome.wire_format,
             held_seconds=cut.held_seconds,
             at_step=self.counters.steps,
             diverged_at=cut.diverged_at,

@@ -349,14 +349,15 @@ class FaultDetector:
         Returns:
             Two learners, the one with the larger updates first, if they keep disagreeing and neither can be blamed.
         """
-        received = list(self._open.pop(round_id, {}).values())
-        if not received:
+        by_learner = self._open.pop(round_id, {})
+        if not by_learner:
             return None
         self._num_rounds += 1
-        index = received[0].update.fragment_index
-        for other in [other for other in self._open if other < round_id]:
-            if next(iter(self._open[other].values())).update.fragment_index == index:
-                del self._open[other]  # updates that arrived after their round had closed
+        index = next(iter(by_learner.values())).update.fragment_index
+        for other, late in list(self._open.items()):  # updates that were requested for another round
+            if next(iter(late.values())).update.fragment_index == index:
+                by_learner = self._open.pop(other) | by_learner
+        received = by_learner.values()
         samples = [one for one in received if one.first_step >= (one.record.reset_at or 0)]
         if not samples:
             return None

@@ -6,9 +6,11 @@ import heapq
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.link_meter import LinkMeter
 from hf_diloco.protocol.messages import RoundId, Version
 from hf_diloco.protocol.pace import Average
 from hf_diloco.protocol.syncer import member_states as states
@@ -21,6 +23,16 @@ RETIRED = -1  # in checkpoints, the id under which the learners that departed lo
 _MIN_DEPARTED = 16  # departed learners that are kept individually
 _RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed
 _MAX_UNANSWERED_ASKS = 256  # early in a run, there is one in every step that an update spends in transit
+
+
+class Request(NamedTuple):
+    """A request for an update that the syncer would still accept."""
+
+    round: RoundId
+    asked_at: float
+    steps: int  # that the learner had reported by then
+    upload_seconds: float  # expected
+    is_late: bool = False  # no round waits for it, and it joins the next one after its arrival
 
 
 @dataclass
@@ -38,6 +50,8 @@ class HeldFragment:
     merged_version: Version | None = None  # the version that it was merged into
     num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
     num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
+    num_missed: int = 0  # merges that its link was too slow for, during the steps that it has yet to deliver
+    num_missed_when_asked: int = 0
 
     @property
     def awaits_merge(self) -> bool:
@@ -47,6 +61,7 @@ class HeldFragment:
     def record_ask(self, round_id: RoundId, now: float) -> None:
         """Record a request. Earlier ones are kept, because a distant learner's answer can arrive rounds later."""
         self.asked_at[round_id] = now
+        self.num_missed_when_asked = self.num_missed
         if len(self.asked_at) > _MAX_UNANSWERED_ASKS:
             del self.asked_at[next(iter(self.asked_at))]
 
@@ -92,6 +107,10 @@ class Member:
     apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
+    upload_meter: LinkMeter = field(default_factory=LinkMeter)
+    download_seconds_per_byte: float | None = None  # as it last reported
+    requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
+    asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
 
     def transition(self, event: Event) -> None:
         """Change the learner's states according to the tables in ``member_states``."""
@@ -148,7 +167,17 @@ class Member:
     @property
     def answer_seconds(self) -> float:
         """How long the learner may take to answer a request: one step, and the time in transit."""
-        return self.step_seconds + self.return_trip_seconds.get(self.step_seconds)
+        upload_seconds = max((request.upload_seconds for request in self.requests.values()), default=0.0)
+        return self.step_seconds + max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a full fragment or several differences are on their way to the learner."""
+        return any(held.in_flight is not None and held.is_full_in_flight for held in self.fragments)
+
+    @property
+    def num_late_requests(self) -> int:
+        return sum(request.is_late for request in self.requests.values())
 
     def idle_at(self) -> float | None:
         """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""

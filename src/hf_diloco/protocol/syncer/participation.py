@@ -27,10 +27,7 @@ class Cause(Enum):
     )
     SHARD = "a syncer shard cannot be reached from there. Check the shards' --advertise addresses and firewalls."
     SLOW_STEPS = "steps there take much longer than on the fastest learner. Use a smaller batch on slow learners."
-    SLOW_LINK = (
-        "transfers take too long. Resume the syncer with a smaller --wire-format or a higher --sync-every, and measure "
-        "the link with `hf-diloco doctor`."
-    )
+    SLOW_LINK = "transfers take too long or vary widely. Measure the link with `hf-diloco doctor`."
 
 
 @dataclass

@@ -19,6 +19,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import Completion, Ending, SaveFinal
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.member_states import Event
@@ -26,13 +27,14 @@ from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Mem
 from hf_diloco.protocol.syncer.open_rounds import (
     AcceptUpdate,
     DiscardRound,
-    DueFragments,
     MergeRound,
     OpenRound,
     OpenRounds,
     RejectUpdate,
 )
 from hf_diloco.protocol.syncer.shares import WorkShares
+from hf_diloco.protocol.syncer.supplier import ReplaceSupplier, Supplier
+from hf_diloco.protocol.syncer.traffic import Traffic
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +56,7 @@ class RetireLearner:
     learner_id: int
 
 
-Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal | RetireLearner
+Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal | RetireLearner | ReplaceSupplier
 
 
 class Rounds:
@@ -93,9 +95,12 @@ class Rounds:
         # Updates from before the restart that these versions do not include will never be merged.
         closed = [RoundId(incarnation, 0) if recovered else None] * config.num_fragments
         self._pace = Pace(config)
+        self.traffic = Traffic(config, self.members)
         self._flow = Flow(config, self.members)
-        self._shares = WorkShares(config, self.members, held)
-        self.open_rounds = OpenRounds(config, incarnation, self.members, self._pace, self._flow, closed, self._shares)
+        self._shares = WorkShares(config, self.members, held, self.traffic.is_awaited)
+        self.open_rounds = OpenRounds(
+            config, incarnation, self.members, self._pace, self._flow, closed, self._shares, self.traffic
+        )
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         self._due = DueFragments(config)
@@ -111,7 +116,7 @@ class Rounds:
         for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
             member.transition(Event.LEAVES)
-        self._supplier: int | None = None
+        self._supplier = Supplier(self.members, self.traffic)
         self._first_healed_at: float | None = None
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
         self.wake_at: float | None = None  # the next time at which to call `tick`
@@ -146,7 +151,6 @@ class Rounds:
     def saved(self, now: float) -> list[Action]:
         """Record that the initial or final parameters are on disk, and return the next actions."""
         self.has_values = True
-        self._supplier = None
         self._ending.saved(now)
         return self._next_actions(now)
 
@@ -225,6 +229,7 @@ class Rounds:
     # Message handlers
 
     def _dispatch(self, member: Member, message: ms.Message, now: float) -> None:
+        self.traffic.record(member, message, now)
         if isinstance(message, ms.Update | ms.Applied | ms.NeedFull):
             self._dispatch_for_fragment(member, message, now)
             return
@@ -276,12 +281,13 @@ class Rounds:
             held.reachable = fragment_index not in self._remote_fragments
         self._to_publish.update(range(len(self.current)))
         self.open_rounds.forget_asks(learner_id)
-        if self._supplier == learner_id:
-            self._supplier = None  # its partial upload was discarded when the previous connection dropped
+        self._supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model(shape for _, shape in hello.shapes)
+        self.traffic.set_model(shape for _, shape in hello.shapes)
+        member.upload_meter.reconnect()
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
         member.global_step = max(member.global_step, hello.global_step)
         self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
@@ -295,6 +301,7 @@ class Rounds:
                 held.merged_update = merged[learner_id]
                 held.merged_version = current
         member = self.members[learner_id] = Member(learner_id, incarnation, fragments)
+        member.upload_meter.set_layout(self.config.num_fragments, self.config.syncer_shards)
         return member
 
     def _on_leaving(self, member: Member, now: float) -> None:
@@ -308,10 +315,10 @@ class Rounds:
             member.absent_because = message.reason
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
         self.open_rounds.forget_asks(member.learner_id)
-        if self._supplier == member.learner_id:
-            self._supplier = None
+        self._supplier.forget(member.learner_id)
 
     def _on_supplied(self, message: ms.Supplied) -> None:
+        self._supplier.complete()
         if not self.has_values:  # the values only count once they are saved
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
@@ -329,6 +336,8 @@ class Rounds:
             member.progressed_at = now
         if message.finished:
             member.transition(Event.FINISHES)
+        if self.phase == "training" and member.present(now) and not member.finished:
+            self._actions += self.open_rounds.ask_ahead(member, self._due, self.current, self.outer_step, now)
 
     def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
         held = member.fragments[update.fragment_index]
@@ -339,10 +348,17 @@ class Rounds:
         # Late answers are measured too, or a distant learner would always be late.
         if (asked_at := held.record_answer(update.round)) is not None:
             member.return_trip_seconds.add(now - asked_at - update.held_seconds)
-        round = self.open_rounds.get(update.fragment_index)
-        if round is not None and round.id == update.round and learner_id in round.answered:
+        if self.open_rounds.has_answer(learner_id, update):
             # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
             return
+        request = member.requests.get(update.fragment_index)
+        if request is not None and request.round == update.round:
+            del member.requests[update.fragment_index]
+            if request.is_late and self.phase in ("training", "draining"):
+                if update.steps and update.tokens:
+                    self._actions.append(self.open_rounds.add_late(learner_id, update))
+                return
+        round = self.open_rounds.get(update.fragment_index)
         if round is None or round.id != update.round or not round.collecting:
             trip_seconds = member.return_trip_seconds.get()
             reason = (
@@ -363,8 +379,7 @@ class Rounds:
             self._reject(learner_id, update, "is based on outdated parameters")
             held.full_needed = True
             return
-        round.updates[learner_id] = update
-        self._actions.append(AcceptUpdate(stale))
+        self._actions.append(self.open_rounds.add(round, learner_id, update, stale_anchor=stale))
 
     def _reject(self, learner_id: int, update: ms.Update, reason: str) -> None:
         closed = ms.RoundClosed(round=update.round, fragment_index=update.fragment_index)
@@ -389,9 +404,12 @@ class Rounds:
 
     def _next_actions(self, now: float) -> list[Action]:
         self._retire(now)
-        self._request_values()
+        if not self.has_values:
+            self._actions += self._supplier.request(now)
         self._open_start_gate(now)
         self.members.refresh(now)
+        self.traffic.refresh(self.outer_step, self._due.wanted_interval)
+        self._pace.interval = self.traffic.plan.interval
         self._advance_clock()
         self._finish(now)
         self._actions += self.open_rounds.close(now)
@@ -428,18 +446,13 @@ class Rounds:
             held.merged_update = update_id
             held.merged_version = self.current[fragment_index]
         self._shares.num_tokens[fragment_index] += sum(update.tokens for update in round.updates.values())
+        self.traffic.record_merge(fragment_index)
+        if round.final and round.late:  # a late update lacks its learner's last steps
+            self._due[fragment_index] = round.outer_step
         self._pace.round_seconds.add(now - round.opened_at)
         is_at_end = any(member.finished and not member.out_of_data for member in self.members.values())
         if self.phase == "training" and not is_at_end:
             self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
-
-    def _request_values(self) -> None:
-        if self.has_values or self._supplier is not None:
-            return
-        linked = [member.learner_id for member in self.members.values() if member.linked]
-        if linked:
-            self._supplier = min(linked)
-            self._actions.append(Send((self._supplier,), ms.SendValues()))
 
     def _open_start_gate(self, now: float) -> None:
         if self.started and all(member.training for member in self.members.values()):
@@ -449,7 +462,9 @@ class Rounds:
             self._first_healed_at = now
         if not self.started and self._first_healed_at is not None and healed:
             late = now >= self._first_healed_at + self.config.start_timeout_seconds
-            self.started = len(healed) >= self.config.expected_learners or late
+            # Merges that began before a slow link was measured would leave it far behind.
+            num_ready = sum(not member.upload_meter.is_probing for member in healed)
+            self.started = num_ready >= self.config.expected_learners or late
         if self.started and self.phase == "training":
             for member in healed:
                 if not member.training:
@@ -481,7 +496,7 @@ class Rounds:
             self._merged_at.clear()  # merges are delayed by missing learners, not by the network
         if pace_setter is None or self.phase != "training":
             return
-        self._due.advance(self.outer_step, pace_setter.global_step)
+        self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
         self._due.expedite(self.members.present, self.open_rounds, self.outer_step)
 
@@ -507,6 +522,7 @@ class Rounds:
             if not member.linked or not outdated:
                 continue
             selected = self._flow.select(member, outdated, self._previous)
+            selected = self.traffic.limit_catch_up(member, selected, self._previous)
             self._to_publish.update(set(outdated).difference(selected))
             for index in selected:
                 held = member.fragments[index]
@@ -533,7 +549,7 @@ class Rounds:
             base=base,
             is_offer=is_offer,
             merged_updates=tuple((learner_id, held.merged_update) for learner_id, held in merged if held.merged_update),
-            closed_round=self.open_rounds.last_closed[fragment_index],
+            closed_round=self.open_rounds.closed_for(learner_ids, fragment_index),
         )
         self._actions.append(Send(learner_ids, publication))
 

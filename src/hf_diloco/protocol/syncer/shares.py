@@ -9,7 +9,8 @@ This module measures the work. The equations are in algorithm/weighting.py and a
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 from hf_diloco.algorithm.divergence import share_of_diverged
 from hf_diloco.algorithm.weighting import share_of_step, step_scale
@@ -18,36 +19,57 @@ from hf_diloco.protocol.messages import Shares, Update, Version
 from hf_diloco.protocol.syncer.members import Member, Members
 
 
+class _Counted(NamedTuple):
+    """The work in an update, with its tokens discounted."""
+
+    fragment_index: int
+    steps: int
+    tokens: float
+    diverged_at: int | None
+
+
 class WorkShares:
     """Counts the tokens that are merged into each fragment, and computes the :class:`Shares` of each merge.
 
-    ``initial`` holds the version of each fragment at which this syncer process began to count.
+    ``initial`` holds the version of each fragment at which this syncer process began to count. A learner for which
+    ``is_awaited`` is false counts only in the merges that it takes part in, so it does not shrink the others.
     """
 
-    def __init__(self, config: SyncerConfig, members: Members, initial: Sequence[Version]) -> None:
+    def __init__(
+        self,
+        config: SyncerConfig,
+        members: Members,
+        initial: Sequence[Version],
+        is_awaited: Callable[[Member], bool] = lambda _: True,
+    ) -> None:
+        self._is_awaited = is_awaited
         self.num_tokens = [0] * len(initial)  # merged by this syncer process
         self._config = config
         self._members = members
         self._initial = list(initial)
 
-    def of_merge(self, updates: Mapping[int, Update], now: float) -> Shares | None:
+    def of_merge(self, received: Mapping[int, Update], now: float, discounts: Mapping[int, float]) -> Shares | None:
         """Return the shares of a merge, given its updates by learner. ``None`` selects the paper's rule."""
         if self._config.on_arrival == "overwrite":
             return None
+        updates = {
+            who: _Counted(one.fragment_index, one.steps, one.tokens * discounts.get(who, 1), one.diverged_at)
+            for who, one in received.items()
+        }
         increments = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is None}
         diverged_share = self._diverged_share(updates)
         if not increments:
             return Shares(len(updates), 0.0, diverged_share)
         rates = self._token_rates(updates, now)
         scale = step_scale(share_of_step(increments, rates), self._config.merge)
-        return Shares(len(rates), scale * (1 - diverged_share), diverged_share)
+        return Shares(max(len(rates.keys() - discounts.keys()), 1), scale * (1 - diverged_share), diverged_share)
 
-    def _token_rates(self, updates: Mapping[int, Update], now: float) -> dict[int, float]:
+    def _token_rates(self, updates: Mapping[int, _Counted], now: float) -> dict[int, float]:
         """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
         rates = {
             member.learner_id: member.tokens / member.steps / member.step_seconds
             for member in self._members.present
-            if member.steps and not member.out_of_data and member.learner_id not in updates
+            if member.steps and not member.out_of_data and member.learner_id not in updates and self._is_awaited(member)
         }
         for learner_id, update in updates.items():
             if update.diverged_at is None:
@@ -58,7 +80,7 @@ class WorkShares:
         ]
         return dict.fromkeys(unheard, statistics.fmean(rates.values())) | rates
 
-    def _diverged_share(self, updates: Mapping[int, Update]) -> float:
+    def _diverged_share(self, updates: Mapping[int, _Counted]) -> float:
         diverged = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is not None}
         if not diverged:
             return 0.0
@@ -66,7 +88,7 @@ class WorkShares:
         total = sum(update.tokens for update in updates.values())
         return share_of_diverged(sum(update.tokens for update in diverged.values()), total, missed)
 
-    def _tokens_missed(self, member: Member, update: Update) -> float:
+    def _tokens_missed(self, member: Member, update: _Counted) -> float:
         """Return the number of tokens that were merged into a fragment since a learner diverged from it."""
         assert update.diverged_at is not None
         index = update.fragment_index

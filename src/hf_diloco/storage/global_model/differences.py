@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,12 +15,14 @@ from hf_diloco.core.memory import new_buffer
 from hf_diloco.protocol.messages import Version
 
 Reader = Callable[[], Tensor | None]  # returns None if the difference was deleted
+_MAX_SHARE = 0.75  # of the fragment in fp32
 
 
 @dataclass
 class _Difference:
     base: Version  # the version that it is added to
     num_bytes: int
+    wire_format: str
     in_memory: Tensor | None
     read: Reader | None = None
 
@@ -30,18 +33,18 @@ class _Difference:
 class RecentDifferences:
     """The encoded differences that lead to a fragment's current version, oldest first.
 
-    Only the newest one can be in memory, and the others are read from the journal. Together they are never larger than
-    the fragment in fp32, because sending the fragment itself would then be cheaper.
+    Only the newest one can be in memory, and the others are read from the journal. Together they stay well below the
+    size of the fragment in fp32, which is in memory and can be sent without blocking the syncer on its disk.
     """
 
     def __init__(self, num_parameters: int) -> None:
-        self._max_bytes = encoded_size(num_parameters, "fp32")
+        self._max_bytes = _MAX_SHARE * encoded_size(num_parameters, "fp32")
         self._chain: deque[_Difference] = deque()
 
-    def add(self, base: Version, difference: Tensor) -> None:
+    def add(self, base: Version, difference: Tensor, wire_format: str) -> None:
         """Append the difference from ``base`` to the new current version. It is empty if only the version changed."""
         self.evict()
-        self._chain.append(_Difference(base, difference.numel(), difference))
+        self._chain.append(_Difference(base, difference.numel(), wire_format, difference))
         while len(self._chain) > 1 and sum(one.num_bytes for one in self._chain) > self._max_bytes:
             self._chain.popleft()
 
@@ -65,12 +68,22 @@ class RecentDifferences:
     def newest(self) -> Tensor | None:
         return self._chain[-1].load() if self._chain else None
 
+    @property
+    def newest_format(self) -> str:
+        return self._chain[-1].wire_format
+
+    def _after(self, base: Version | None) -> list[_Difference]:
+        return list(itertools.dropwhile(lambda one: one.base != base, self._chain))
+
+    def formats_since(self, base: Version | None) -> list[str]:
+        """Return the wire format of each difference in the result of :meth:`since`."""
+        return [one.wire_format for one in self._after(base) if one.num_bytes]
+
     def since(self, base: Version | None) -> Tensor | None:
         """Return the differences from ``base`` to the current version, concatenated, or ``None`` if any is gone."""
-        bases = [one.base for one in self._chain]
-        if base is None or base not in bases:
+        needed = self._after(base)
+        if not needed:
             return None
-        needed = list(self._chain)[bases.index(base) :]
         if len(needed) == 1:
             return self.newest()
         sizes = [one.num_bytes for one in needed]

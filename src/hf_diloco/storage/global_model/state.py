@@ -24,7 +24,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 from hf_diloco.kernels import arithmetic_for
-from hf_diloco.protocol.messages import Publication, Shares, Update, Version
+from hf_diloco.protocol.messages import Formats, Publication, Shares, Update, Version
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.storage.global_model.differences import RecentDifferences
 from hf_diloco.storage.global_model.gate import FragmentGate
@@ -208,6 +208,7 @@ class GlobalState:
         updates: Mapping[int, str],
         shares: Shares | None = None,
         diverged: Tensor | None = None,
+        formats: Formats | None = None,
     ) -> None:
         """Apply the outer step to a fragment and encode the resulting parameter difference for the learners.
 
@@ -218,6 +219,7 @@ class GlobalState:
             updates: The ID of each learner's update.
             shares: How much the updates count. By default, they take a whole outer step.
             diverged: The mean pseudogradient of the diverged learners, if any. It may be overwritten.
+            formats: The wire formats of the updates and of the difference. By default, both are the run's setting.
         """
         num_learners, scale, diverged_share = shares or Shares(len(updates))
         value, outer = self.values[fragment_index], self._outer[fragment_index]
@@ -231,11 +233,12 @@ class GlobalState:
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
         fragment = self.layout.fragments[fragment_index]
-        wire_format = self._configs[fragment_index].wire_format
+        configured = self._configs[fragment_index].wire_format
+        outer.upload_format, wire_format = formats or Formats(configured, configured)
         difference, new_digest = self.arithmetic.step_and_publish(
             fragment, outer, merged, num_learners, published, wire_format, scale
         )
-        self.differences[fragment_index].add(self.versions[fragment_index], difference)
+        self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
@@ -247,13 +250,15 @@ class GlobalState:
         """Return a fragment's last parameter difference (or its fp32 parameters if ``full``) and the wire format."""
         if full or (difference := self.differences[fragment_index].newest()) is None:
             return self.published[fragment_index].view(torch.uint8), "fp32"
-        return difference, self._config.wire_format
+        return difference, self.differences[fragment_index].newest_format
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
         """Fill in a ``Publication`` message and return it with its payload: differences or the full parameters."""
         index = message.fragment_index
         if (differences := self.differences[index].since(message.base)) is not None:
-            return replace(message, wire_format=self._config.wire_format, digest=self.digests[index]), differences
+            *earlier, last = self.differences[index].formats_since(message.base) or [self._config.wire_format]
+            message = replace(message, wire_format=last, earlier_formats=tuple(earlier), digest=self.digests[index])
+            return message, differences
         payload, wire_format = self.payload(index, full=True)
         message = replace(message, base=None, wire_format=wire_format, digest=self.digests[index])
         return message, _NO_CHANGE if message.is_offer else payload
@@ -316,15 +321,12 @@ class GlobalState:
         Returns ``False`` and leaves the fragment unchanged if the digest of the result does not match ``expected``.
         """
         published = self.published[fragment_index]
-        for wire_format in WIRE_FORMATS:  # a resume may have changed it since the entry was written
+        for wire_format in WIRE_FORMATS:  # the journal does not store it
             if encoded_size(len(published), wire_format) == len(difference):
                 value = decode(difference, wire_format, published.shape).add_(published)
                 if digest(value) == expected:
                     self.set_initial(fragment_index, value)
-                    if wire_format == self._config.wire_format:
-                        self.differences[fragment_index].add(self.versions[fragment_index], difference)
-                    else:
-                        self.differences[fragment_index].clear()
+                    self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
                     self.versions[fragment_index] = version
                     self.merged[fragment_index].update(updates)
                     return True
@@ -332,7 +334,7 @@ class GlobalState:
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
         """Update a fragment's version after a syncer restart. Up-to-date learners need not download it again."""
-        self.differences[fragment_index].add(self.versions[fragment_index], _NO_CHANGE)
+        self.differences[fragment_index].add(self.versions[fragment_index], _NO_CHANGE, self._config.wire_format)
         self.versions[fragment_index] = Version(incarnation, self.versions[fragment_index].outer_step)
         if self._config.on_arrival == "overwrite":
             self._previous[fragment_index] = self.published[fragment_index].clone()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from torch import Tensor
@@ -25,6 +26,10 @@ class CheckedUpdate(NamedTuple):
     payload: Encoded
     row_norms: Tensor
     norm: float
+
+    def in_round(self, round_id: ms.RoundId | None) -> CheckedUpdate:
+        """Return the update as part of a later round, or unchanged for ``None``."""
+        return self if round_id is None else self._replace(update=replace(self.update, round=round_id))
 
 
 class MergeExecutor:
@@ -72,11 +77,12 @@ class MergeExecutor:
         version: ms.Version,
         updates: Mapping[int, str],
         shares: ms.Shares | None = None,
+        formats: ms.Formats | None = None,
     ) -> None:
         """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
         merged = self._sums[round_id].result() if round_id in self._sums else None
         diverged = self._diverged_sums[round_id].result() if round_id in self._diverged_sums else None
-        self._state.merge(fragment_index, merged, version, updates, shares, diverged)
+        self._state.merge(fragment_index, merged, version, updates, shares, diverged, formats)
         self.discard(round_id)
 
     def discard(self, round_id: ms.RoundId) -> None:

@@ -14,7 +14,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
-from hf_diloco.protocol.syncer.open_rounds import MergeRound
+from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, MergeRound
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, journal_entry
@@ -43,6 +43,7 @@ def participant(
     weight: float,
     norm: float,
     learning_rate: float | None = None,
+    discount: float = 1.0,
 ) -> events.Participant:
     """Build the event tape record of one learner's contribution to a merge."""
     return events.Participant(
@@ -58,6 +59,8 @@ def participant(
         weight=weight,
         norm=norm,
         diverged_at=update.diverged_at,
+        discount=discount,
+        wire_format=update.wire_format,
     )
 
 
@@ -82,6 +85,7 @@ def round_event(
         update_seconds=round(report.update_seconds, 4),
         arithmetic=report.arithmetic,
         shares=action.shares,
+        formats=action.formats,
     )
 
 
@@ -167,16 +171,16 @@ class Updates:
                 sorted(undecided),
             )
 
-    def accept(self, *, stale_anchor: bool) -> None:
+    def accept(self, action: AcceptUpdate) -> None:
         """Add the update last passed to :meth:`classify` to its round."""
         arrived = self._arrived
         self._arrived = None
         assert arrived is not None
         learner_id = arrived.learner_id
         message = arrived.update
-        weight = self._state.weight(message)
-        self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, stale_anchor))
-        collected = self._collected.setdefault(message.round, _Collected(message.fragment_index))
+        weight = self._state.weight(message) * action.discount
+        self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, action.stale_anchor, action.round))
+        collected = self._collected.setdefault(action.round or message.round, _Collected(message.fragment_index))
         collected.bytes_received += arrived.num_bytes
         account = self._ledger.account(learner_id)
         trained = account.trained_by(message.update_id)
@@ -189,6 +193,7 @@ class Updates:
                 weight=weight,
                 norm=arrived.norm,
                 learning_rate=account.learning_rate,
+                discount=action.discount,
             )
         )
 
@@ -204,7 +209,10 @@ class Updates:
         self._compare(action.round)
         self._merging[action.round] = action
         index = action.fragment_index
-        self._command(index, sm.Merge(action.round, index, action.version, dict(action.participants), action.shares))
+        self._command(
+            index,
+            sm.Merge(action.round, index, action.version, dict(action.participants), action.shares, action.formats),
+        )
         return self.poll()
 
     def poll(self) -> list[events.Round]:

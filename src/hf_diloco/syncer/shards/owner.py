@@ -141,6 +141,7 @@ class FragmentOwner:
         checked, release, check_seconds = self._held.pop(command.ticket)
         started_at = time.monotonic()
         assert checked is not None
+        checked = checked.in_round(command.round)
         norm = self._executor.add(checked, command.weight, stale_anchor=command.stale_anchor)
         collected = self._rounds.setdefault(checked.update.round, _Round())
         collected.norms.append(norm)
@@ -157,7 +158,7 @@ class FragmentOwner:
             return
         self._cached.pop(index, None)
         self._evict_differences()
-        self._executor.merge(command.round, index, command.version, command.updates, command.shares)
+        self._executor.merge(command.round, index, command.version, command.updates, command.shares, command.formats)
         del self._rounds[command.round]
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from torch import Tensor
@@ -219,6 +219,8 @@ class ShardService:
                 assert self._learners is not None
                 learner_ids = [who for who, session in command.sessions.items() if self._sessions.get(who) == session]
                 publication, payload = state.fill(command.publication)
+                if publication.stamp is not None:  # it keeps the coordinator's time, because a learner tracks one clock
+                    publication = replace(publication, stamp=publication.stamp._replace(num_bytes=payload.numel()))
                 self._learners.send(learner_ids, publication, payload)
                 self._send(sm.Published(len(learner_ids) * payload.numel()))
             case sm.Save():

@@ -53,7 +53,8 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status.num_shards = config.num_shards or config.expected_learners
     status.total_tokens = config.total_tokens
     status.syncer_shards = config.syncer_shards
-    status.wire_format = config.wire_format
+    status.wire_format = config.wire_format if run is None else run.rounds.traffic.plan.download_format
+    status.automatic_settings = [name for name in ("wire_format", "sync_every") if config.is_automatic(name)]
     status.offers_rpc = getattr(process.links, "offers_rpc", None)
     if status.state != "finished":
         status.unavailable_shards = process.unavailable_shards
@@ -111,6 +112,8 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.num_fragments = config.num_fragments
     status.eval_every = config.eval_every
     status.model_bytes = 4 * run.run_spec.layout.num_parameters
+    if run.rounds.members.present:
+        status.step_seconds = run.rounds.traffic.step_seconds
     status.effective_sync_every = round(run.rounds.effective_sync_every, 1)
     status.coverage = run.data.coverage()
     status.overlap = run.overlap.latest
@@ -122,6 +125,11 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
         member = run.rounds.members.get(learner.learner_id)
         if member is not None and member.incarnation:  # else it left under an earlier syncer
             learner.finished = member.finished
+        if member is not None and member.linked:
+            upload = run.rounds.traffic.upload_plan(member)
+            learner.wire_format = upload.wire_format
+            learner.sync_every = round(upload.interval)
+            learner.needed_bytes_per_second = run.rounds.traffic.needed_bytes_per_second(member)
     return msgspec.structs.replace(status, **run.rounds.waits_for(now))
 
 

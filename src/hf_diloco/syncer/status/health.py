@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.loss_spikes import Spike, SpikeDetector
@@ -34,10 +34,16 @@ class RunHealth:
         self._merged_at: dict[int, float] = {}  # by fragment
         self._warn_at = -math.inf
 
-    def record_merge(self, merge: events.Round, members: Collection[Member], now: float) -> None:
-        """Examine a merge, given all learners of the run."""
+    def record_merge(
+        self,
+        merge: events.Round,
+        members: Collection[Member],
+        now: float,
+        is_awaited: Callable[[Member], bool] = lambda _: True,
+    ) -> None:
+        """Examine a merge, given all learners of the run. Only those that merges wait for can miss one."""
         connected = [member for member in members if member.linked and not member.finished]
-        self._count_participants(merge, connected, now)
+        self._count_participants(merge, list(filter(is_awaited, connected)), now)
         losses = {member.learner_id: self._ledger.account(member.learner_id).loss for member in connected}
         if spike := self._spikes.add(merge.version.outer_step, losses):
             self._num_spikes += 1

@@ -1,0 +1,86 @@
+"""Decides at which steps each fragment is due to be merged."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from hf_diloco._deprecated import renamed
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.syncer.members import Member
+
+_RAMP_DIVISOR = 16  # early in a run, the merge interval is the step count divided by this
+
+
+@renamed(hasten="expedite")
+class DueFragments(dict[int, int]):
+    """A queue of the fragments that are due to be merged, mapped to the outer step of their next version.
+
+    Fragment p is due at each step s with s mod H = floor(p * H / P). If a queued fragment becomes due again, its step
+    is updated but its position is not. With the default H, merges are more frequent early in the run, when the interval
+    is 1/16 of the current step. Slow links stretch this schedule.
+    """
+
+    def __init__(self, config: SyncerConfig) -> None:
+        super().__init__()
+        self._sync_every = config.sync_every
+        self._num_fragments = config.num_fragments
+        self._has_ramp = config.merges_early
+        self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
+        self.wanted_interval = self.interval  # the same on unlimited links
+        self._skipped_turns = 0.0  # by which slow links have delayed the schedule; an interval has H turns
+
+    def advance(self, old: int, new: int, min_interval: float = 0.0) -> None:
+        """Schedule the fragments that become due between the outer steps ``old`` and ``new``, each at most once."""
+        if self._has_ramp:
+            self.wanted_interval = min(max(new / _RAMP_DIVISOR, 1.0), float(self._sync_every))
+        self.interval = max(self.wanted_interval, min_interval)
+        for step in range(max(old, new - max(self._sync_every, math.ceil(self.interval))) + 1, new + 1):
+            first = self._turn(step - 1)
+            if self.interval > self.wanted_interval:
+                self._skipped_turns += self._turn(step) - first - self._sync_every / self.interval
+            for turn in range(math.floor(first) + 1, math.floor(self._turn(step)) + 1):
+                for fragment_index in range(self._num_fragments):
+                    if turn % self._sync_every == self._turn_of(fragment_index):
+                        self[fragment_index] = step
+
+    def steps_until(self, fragment_index: int, outer_step: int) -> float:
+        """Return the number of steps until a fragment becomes due, at the current interval."""
+        num_turns = (self._turn_of(fragment_index) - self._turn(outer_step)) % self._sync_every
+        return num_turns * self.interval / self._sync_every
+
+    def _turn(self, step: int) -> float:
+        return self._equivalent_step(step) - self._skipped_turns
+
+    def _turn_of(self, fragment_index: int) -> int:
+        return fragment_index * self._sync_every // self._num_fragments
+
+    def is_extra(self, last_step: int, step: int) -> bool:
+        """Return whether a merge at ``step`` is one of the additional early ones, given the fragment's last merge."""
+        return self.interval < self._sync_every and step - last_step < self._sync_every
+
+    def _equivalent_step(self, step: int) -> int:
+        """Convert ``step`` to the step at which a constant merge interval H gives the same number of merges."""
+        # This is H ∫ ds / interval(s).
+        if not self._has_ramp:
+            return step
+        if step < _RAMP_DIVISOR:
+            return self._sync_every * step
+        ramp_steps = self._sync_every * _RAMP_DIVISOR
+        if step < ramp_steps:
+            return round(ramp_steps * (1 + math.log(step / _RAMP_DIVISOR)))
+        return round(step + ramp_steps * math.log(self._sync_every))
+
+    def expedite(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
+        """Schedule immediate rounds so that the remaining steps of departing learners are merged before they exit."""
+        for member in present:
+            if not member.to_merge:
+                continue
+            for fragment_index in member.to_merge.difference(self, open_fragments, member.requests):
+                if member.may_be_asked(fragment_index):
+                    self[fragment_index] = outer_step
+
+    def all_at(self, outer_step: int) -> None:
+        """Schedule the final round of every fragment."""
+        self.clear()
+        self.update(dict.fromkeys(range(self._num_fragments), outer_step))

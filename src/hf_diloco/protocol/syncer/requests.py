@@ -1,0 +1,77 @@
+"""Requests updates from learners, each in the format and at the time that its link allows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.messages import Ask, Send
+from hf_diloco.protocol.syncer.due_fragments import DueFragments
+from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
+from hf_diloco.protocol.syncer.members import Member, Request
+from hf_diloco.protocol.syncer.traffic import Traffic
+
+_ANSWER_STEPS = 2  # until a learner has certainly read a fragment: the request may just miss the end of a step
+_MAX_WAIT = 0.25  # of an interval, for which an update that was requested ahead of time waits for its round
+
+
+class Requests:
+    """Builds ``Ask`` messages, and keeps ``Member.requests`` up to date."""
+
+    def __init__(self, config: SyncerConfig, traffic: Traffic) -> None:
+        self._config = config
+        self._traffic = traffic
+
+    def send(self, members: Iterable[Member], ask: Ask, now: float, *, is_late: bool = False) -> list[Send]:
+        """Record a request to each of ``members``, and return it with their formats and intervals filled in."""
+        recipients: dict[tuple[str, int], list[int]] = {}
+        for member in members:
+            request = Request(ask.round, now, member.steps, self._traffic.upload_seconds(member), is_late)
+            member.requests[ask.fragment_index] = request
+            member.fragments[ask.fragment_index].record_ask(ask.round, now)
+            plan = self._traffic.upload_plan(member)
+            wire_format = "" if plan.wire_format == self._config.wire_format else plan.wire_format
+            interval = max(plan.interval, self._traffic.min_interval)
+            interval_steps = math.ceil(interval) if interval > self._config.sync_every else 0
+            recipients.setdefault((wire_format, interval_steps), []).append(member.learner_id)
+        return [
+            Send(tuple(learner_ids), replace(ask, wire_format=wire_format, interval_steps=interval_steps))
+            for (wire_format, interval_steps), learner_ids in recipients.items()
+        ]
+
+    def keep_if_in_transit(self, member: Member, fragment_index: int) -> bool:
+        """Keep the request of a closing round if the link is what delays the update, and return whether it was kept.
+
+        Otherwise the request is withdrawn, and the learner's next update includes the same steps.
+        """
+        request = member.requests[fragment_index]
+        was_read = member.steps >= request.steps + _ANSWER_STEPS + member.apply_lag_steps
+        is_measured = member.upload_meter.seconds_per_byte is not None
+        if accepts_late_updates(self._config) and is_measured and (was_read or request.upload_seconds):
+            member.requests[fragment_index] = request._replace(is_late=True)
+            return True
+        del member.requests[fragment_index]
+        return False
+
+    def choose_ahead(self, member: Member, askable: Collection[int], due: DueFragments, outer_step: int) -> int | None:
+        """Choose a fragment whose update, if it is requested now, arrives just before the fragment's next round.
+
+        Each fragment is chosen once before any is chosen again.
+        """
+        if all(index in member.asked_ahead or not held.reachable for index, held in enumerate(member.fragments)):
+            member.asked_ahead.clear()
+        answer_steps = _ANSWER_STEPS * member.step_seconds / self._traffic.step_seconds
+        transit_seconds = max(self._traffic.upload_seconds(member), member.return_trip_seconds.get())
+        lead_steps = answer_steps + transit_seconds / self._traffic.step_seconds
+        waits = [
+            ((due.steps_until(index, outer_step) - lead_steps) % due.interval, index)
+            for index in askable
+            if index not in member.asked_ahead
+        ]
+        wait_steps, index = min(waits, default=(math.inf, 0))
+        if wait_steps > max(_MAX_WAIT * due.interval, answer_steps):
+            return None
+        member.asked_ahead.add(index)
+        return index

@@ -1,0 +1,136 @@
+"""Tests runs on slow and changing links, in virtual time. A link is the number of steps for an upload in bf16."""
+
+import statistics
+from functools import partial
+
+import pytest
+import torch
+
+from hf_diloco import SyncerConfig
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+
+pytestmark = pytest.mark.fast
+
+NUM_FRAGMENTS, SIZE = 3, 128
+
+
+class Counting:
+    """A model in which each step adds 1 to every parameter."""
+
+    shapes = dict.fromkeys("abc", (SIZE,))
+
+    def __init__(self):
+        self.values = torch.zeros(NUM_FRAGMENTS, SIZE)
+        self.num_steps = 0
+
+    def begin_step(self, global_step):
+        pass
+
+    def end_step(self):
+        self.values += 1
+        self.num_steps += 1
+        return 1
+
+    def read(self, fragment):
+        return self.values[fragment.index].clone()
+
+    def add_(self, fragment, correction):
+        self.values[fragment.index] += correction
+
+    def write_(self, fragment, value):
+        self.values[fragment.index] = value
+
+
+def speed(link, step_seconds=1.0):
+    rate = 2 * NUM_FRAGMENTS * SIZE / link / step_seconds
+    return Speed(
+        step_seconds=step_seconds,
+        link_seconds=step_seconds / 8,
+        upload_bytes_per_second=rate,
+        bytes_per_second=5 * rate,
+    )
+
+
+class Run(VirtualRun):
+    def __init__(self, links, total_steps=300, step_seconds=1.0, **settings):
+        self.models = [Counting() for _ in links]
+        self.merges = []
+        settings = {"expected_learners": len(links), "merge": "average", "outer_boost": 0, **settings}
+        config = SyncerConfig(total_steps=total_steps, num_fragments=NUM_FRAGMENTS, **settings)
+        super().__init__(config, self.models, [speed(link, step_seconds) for link in links], self._note)
+
+    def _note(self, kind, **fields):
+        if kind == "round":
+            self.merges.append({**fields, "merged_at": self.outer_step})
+
+    def updates(self, who):
+        return [merge | one for merge in self.merges for one in merge["participants"] if one["learner_id"] == who]
+
+    def finish(self):
+        """Run to the end, and check that every step was merged once."""
+        self.run()
+        for who, model in enumerate(self.models):
+            assert sum(update["steps"] for update in self.updates(who)) == NUM_FRAGMENTS * model.num_steps
+        return self
+
+
+@pytest.mark.parametrize("settings", [{}, {"wire_format": "int2", "sync_every": 8}])
+def test_updates_do_not_age_in_a_queue(settings):
+    updates = Run([260, 260], **settings).finish().updates(0)
+    transfer_steps = 260 * 2.25 / 16 / NUM_FRAGMENTS
+    assert max(update["merged_at"] - update["at_step"] for update in updates) <= transfer_steps + 3
+    assert statistics.median(update["steps"] for update in updates) <= 41
+
+
+def test_slow_learner_neither_delays_nor_shrinks_the_merges_of_the_others():
+    run = Run([1, 1, 260]).finish()
+    fast, slow = ([update for update in run.updates(who) if update["at_step"] < 300] for who in (0, 2))
+    assert max(update["merged_at"] - update["at_step"] for update in fast) <= 1
+    assert max(update["steps"] for update in fast) <= 24
+    assert {update["shares"] for update in fast if len(update["participants"]) == 2} == {(2, 1.0, 0.0)}
+    assert {(update["wire_format"], update["discount"], update["diverged_at"]) for update in slow} == {
+        ("int2", 1, None)
+    }
+    assert statistics.median(update["steps"] for update in slow) <= 60
+
+
+@pytest.mark.parametrize("links", [[10, 10], [1, 1, 60], [1, 1, 260]])
+def test_link_that_slows_down_and_recovers_loses_no_tokens(links):
+    run, who = Run(links, total_steps=800), len(links) - 1
+    run.at(100, partial(run.set_speed, who, speed(10 * links[who])))
+    run.at(400, partial(run.set_speed, who, speed(links[who])))
+    plans = []
+    for seconds in (99, 399, 799):
+        run.run(until=seconds)
+        plans.append(run.link_plan.uploads[who])
+    run.finish()
+    assert plans[1] != plans[0]
+    assert plans[2] != plans[1]
+
+
+def test_late_joiner_catches_up_on_a_slow_link():
+    run = Run([1, 1, 700], total_steps=900, expected_learners=2)
+    run.cut(2, 30)
+    *_, last = (update for update in run.finish().updates(2) if update["merged_at"] < 900)
+    assert last["diverged_at"] is None
+    assert last["merged_at"] - last["anchor"][1] < 100
+
+
+def test_learner_that_cannot_follow_does_not_move_the_model_twice():
+    run = Run([1, 1, 5000]).finish()
+    assert max(update["discount"] for update in run.updates(2)) < 0.1
+    assert float(run.state.published[0].mean()) == pytest.approx(300, rel=0.02)
+
+
+def test_choices_do_not_depend_on_the_unit_of_time():
+    runs = [Run([60, 60, 260], 150, unit, start_timeout_seconds=300 * unit).finish() for unit in (8.0, 1024.0)]
+    assert [merge["digest"] for merge in runs[0].merges] == [merge["digest"] for merge in runs[1].merges]
+
+
+def test_fast_links_give_the_same_model_as_bf16():
+    assert Run([2, 2], 40).finish().state.digests == Run([2, 2], 40, wire_format="bf16").finish().state.digests
+
+
+def test_delays_of_a_busy_host_are_not_a_slow_link():
+    updates = Run([100, 100], 150, step_seconds=0.005).finish().updates(0)
+    assert {update["wire_format"] for update in updates} == {"bf16"}
