@@ -66,12 +66,13 @@ def plan(options: argparse.Namespace) -> Forecast:
         num_learners=len(LINKS),
         step_seconds=min(STEP_SECONDS) * options.time_scale,
         learner_mbit=min(link.upload_mbps or link.mbps for link in LINKS),
+        learner_download_mbit=min(link.mbps for link in LINKS),
         syncer_mbit=sum(link.mbps for link in LINKS),
         round_trip_seconds=max(link.round_trip_ms for link in LINKS) / 1000,
     )
     shapes = trained_shapes(options.model)
-    needs = Needs(shapes, recommended(shapes, {}, site), site.num_learners)
-    late = replace(site, learner_mbit=LINKS[LATE].mbps, round_trip_seconds=LINKS[LATE].round_trip_ms / 1000)
+    needs = Needs(shapes, recommended(shapes, {}, site), site.num_learners, site=site)
+    late = replace(site, learner_download_mbit=LINKS[LATE].mbps, round_trip_seconds=LINKS[LATE].round_trip_ms / 1000)
     return Forecast(
         flags=as_flags(needs.chosen_settings),
         traffic_bytes=needs.traffic(needs.num_merges(site, options.steps)),

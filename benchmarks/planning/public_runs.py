@@ -44,11 +44,12 @@ class Shape:
         return Site(
             num_learners=self.num_learners, step_seconds=self.step_seconds, learner_mbit=self.upload_mbps,
             syncer_mbit=10_000, syncer_memory_bytes=256e9, round_trip_seconds=_ROUND_TRIP_SECONDS,
+            learner_download_mbit=self.download_mbps,
         )  # fmt: skip
 
     def needs(self, **given: Any) -> Needs:
         shapes = {"all": (self.num_parameters,)}
-        return Needs(shapes, recommended(shapes, given, self.site), self.num_learners)
+        return Needs(shapes, recommended(shapes, given, self.site), self.num_learners, site=self.site)
 
     def speeds(self) -> list[Speed]:
         rates = {
@@ -94,7 +95,7 @@ class ScaledRun(VirtualRun):
         self.tokens_merged = 0.0
         self.began_at: dict[int, float] = {}  # by learner
         self.whole_downloads: Counter[int] = Counter()  # by learner
-        scale = _FRAGMENT_SIZE * layout.num_fragments / layout.num_parameters
+        self._scale = scale = _FRAGMENT_SIZE * layout.num_fragments / layout.num_parameters
         scaled = [
             replace(
                 speed,
@@ -112,6 +113,10 @@ class ScaledRun(VirtualRun):
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         if isinstance(message, ms.Hello):  # flow control takes the size of the model from this message
             message = replace(message, shapes=tuple(self._layout.shapes.items()))
+        elif isinstance(message, ms.Stamped):  # so the measurements of the link must be of that size too
+            sent_at, num_bytes, download = message.stamp
+            stamp = ms.Stamp(sent_at, round(num_bytes / self._scale), download and download * self._scale)
+            message = replace(message, stamp=stamp)
         super().receive(learner, message, payload)
 
     def _send(self, action: ms.Send) -> None:
@@ -134,7 +139,8 @@ def simulate(name: str, num_steps: int) -> bool:
     run.run()
     num_merges = run.participants.total()
     print(
-        f"{name} ({' '.join(as_flags(needs.chosen_settings))}): {100 * run.merged_share:.1f} % of the tokens merged, "
+        f"{name} ({' '.join([needs.upload_format, *as_flags(needs.chosen_settings)])}): "
+        f"{100 * run.merged_share:.1f} % of the tokens merged, "
         f"{sum(run.participants.elements()) / num_merges:.1f} of {shape.num_learners} learners per merge, "
         f"interval {num_steps * needs.layout.num_fragments / num_merges:.1f} steps "
         f"(planned {needs.mean_interval(shape.site, num_steps):.1f})"
@@ -145,7 +151,7 @@ def simulate(name: str, num_steps: int) -> bool:
 def simulate_long_join() -> bool:
     shape, late = LONG_JOIN, LONG_JOIN.num_learners - 1
     needs = shape.needs(total_steps=400, sync_every=24, expected_learners=late)
-    interval_seconds = needs.config.sync_every * shape.step_seconds
+    interval_seconds = needs.sync_every * shape.step_seconds
     joins_at = 2 * interval_seconds
     run = ScaledRun(needs, shape.speeds())
     run.crash(late, joins_at)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -40,8 +41,19 @@ def test_plan_recommends_settings_for_low_bandwidth(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2, *CORES)
     assert code == 0
     assert "7,000,000,000 trained parameters" in out
-    assert "--num-learners 4 --sync-every" in out
-    assert "--wire-format int4 --min-quorum 2 train.py" in out
+    assert "--expected-learners 4 --syncer-shards 4 --min-quorum 2\n" in out
+    commands = [shlex.split(line)[1:] for line in out.splitlines() if line.startswith("  hf-diloco ")]
+    assert [name for name, *_ in commands] == ["syncer", "join", "shard", "launch"]
+    for name, *words in commands:
+        usage = hf_diloco(name, "--help")[1] + (Path(__file__).parents[2] / "docs" / "settings.md").read_text()
+        assert [word for word in words if word.startswith("--") and word not in usage] == []
+
+
+def test_plan_accepts_different_rates_up_and_down(hf_diloco):
+    site = "--learners", 4, "--step-seconds", 3, "--upload-mbps", 20, "--download-mbps", 100
+    out = hf_diloco("plan", "1B", *site, "--syncer-bandwidth-mbps", 1000, *CORES)[1]
+    assert "every 47 steps in int2 up and int4 down" in out
+    assert "--run-dir runs/a --expected-learners 4\n" in out
 
 
 def test_plan_warns_if_bandwidth_is_too_low_for_sync_interval(hf_diloco):
@@ -111,9 +123,9 @@ def test_invalid_arguments_are_usage_errors(hf_diloco, monkeypatch, words, said)
 
 @pytest.mark.parametrize(("column", "size"), [(2, "7B"), (3, "70B")])
 def test_plan_output_in_docs_is_up_to_date(hf_diloco, column, size):
-    page = (Path(__file__).parents[2] / "docs" / "plan.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "tuning.md").read_text(encoding="utf-8")
     out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
-    rows = re.search(r"--:\|\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()
+    rows = re.search(r"70 B \|\n\S+\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()
     assert [cell for row in rows if (cell := row.split("|")[column].strip(" `")) not in out] == []
 
 

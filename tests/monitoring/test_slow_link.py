@@ -29,9 +29,17 @@ def test_wrapped_line_is_printed_whole_if_a_part_of_it_changes(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("interval", "needs", "is_enough"), [(24, "40.0 kB/s and 30.0 kB/s", True), (48, "80.0 kB/s and 60.0 kB/s", False)]
+    ("rate", "others", "sends", "remedy"),
+    [
+        (1e6, None, "bf16 every 24", ""),
+        (1e4, None, "int2 every 35", ""),
+        (1e3, None, "int2 every", "Use a link that downloads 7.3 kB/s."),
+        (1e3, 1e3, "int2 every 352", ""),
+    ],
 )
-def test_doctor_compares_a_link_with_the_configured_interval(interval, needs, is_enough):
-    _, found, remedy = _bandwidth(as_status(SLOW | {"effective_sync_every": interval}), 50_000, 50_000)
-    assert found.endswith(f"needs {needs}")
-    assert (remedy == "") == is_enough
+def test_doctor_applies_the_policy_of_the_run(rate, others, sends, remedy):
+    learner = {"state": "training", "upload_bytes_per_second": others, "download_bytes_per_second": others}
+    run = {"model_bytes": 4_000_000, "step_seconds": 1.0, "learners": [learner] * 2, "wire_format": "bf16"}
+    finding = _bandwidth(as_status(SLOW | run | {"automatic_settings": ["wire_format", "sync_every"]}), rate, rate)
+    assert sends in finding[1]
+    assert finding[2].rpartition(". ")[2] == remedy

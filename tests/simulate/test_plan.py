@@ -115,8 +115,8 @@ def test_shards_reduce_bandwidth_per_syncer_host():
     shapes = {"all": (7 * 10**9,)}
     site = Site(num_learners=8, step_seconds=2, learner_mbit=1000, syncer_mbit=1000)
     sharded, single = recommended(shapes, {}, site), recommended(shapes, {"syncer_shards": 1}, site)
-    assert (sharded.syncer_shards, sharded.sync_every) == (8, 32)
-    assert (single.syncer_shards, single.sync_every) == (1, 232)
+    assert (sharded.syncer_shards, Needs(shapes, sharded, 8, site=site).sync_every) == (8, 24)
+    assert (single.syncer_shards, Needs(shapes, single, 8, site=site).sync_every) == (1, 88)
 
 
 def test_recommendation_respects_cpu_limit():
@@ -159,14 +159,15 @@ def test_elastic_data_parallel_goodput_matches_the_paper(chips, published):
     assert there * goodput(needs, site, ELASTIC) == pytest.approx(published, abs=0.05)
 
 
-def test_recommendation_respects_bandwidth_limit():
+def test_slow_links_need_no_settings():
     shapes, sizes = {"all": (7 * 10**9,)}, []
     for mbit in (20_000, 5000, 2000, 100):
         site = Site(num_learners=2, step_seconds=1, learner_mbit=mbit, syncer_mbit=2 * mbit)
         config = recommended(shapes, {}, site)
-        assert Needs(shapes, config, 2).mbit(1) <= mbit / 2
-        sizes.append((config.wire_format, config.sync_every))
-    assert sizes[:3] == [("bf16", 24), ("int8", 24), ("int4", 29)]
-    assert sizes[3][1] > 500
+        needs = Needs(shapes, config, 2, site=site)
+        assert needs.chosen_settings == {}
+        assert needs.network_load(site) <= 0.9
+        sizes.append((needs.upload_format, needs.sync_every))
+    assert sizes == [("int8", 24), ("int4", 24), ("int4", 24), ("int2", 219)]
     given = {"wire_format": "fp32", "sync_every": 10}
     assert vars(recommended(shapes, given, site)).items() >= given.items()

@@ -8,7 +8,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Any
 
 import psutil
 import typer
@@ -16,7 +16,7 @@ from rich.filesize import decimal
 
 import hf_diloco
 from hf_diloco.config import DiLoCoPlugin, split_address
-from hf_diloco.core.settings import DEFAULT_SYNC_EVERY
+from hf_diloco.core.settings import DEFAULT_SYNC_EVERY, SyncerConfig
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.launcher.commands import as_flags
 from hf_diloco.links.port.address_file import ADDRESS_FILE_VARIABLE, published_address
@@ -32,7 +32,7 @@ from hf_diloco.links.port.route import (
 )
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
-from hf_diloco.monitoring.formatting import network_of_learner
+from hf_diloco.protocol.syncer.link_policy import LinkSteps, Role, plan_links
 from hf_diloco.storage.status_file import Status, as_status
 
 _TIMEOUT_SECONDS = 10.0
@@ -118,10 +118,20 @@ def _network(address: str) -> Iterator[Finding]:
         "",
     )
     yield _bandwidth(status, speed.up_bytes_per_second, speed.down_bytes_per_second)
-    mbps = 8e-6 * min(speed.up_bytes_per_second, speed.down_bytes_per_second)
-    path = {"bandwidth_mbps": f"{float(f'{mbps:.3g}'):g}", "round_trip_ms": milliseconds}
+    path = {
+        "bandwidth_mbps": _rounded(8e-6 * speed.up_bytes_per_second),
+        "download_mbps": _rounded(8e-6 * speed.down_bytes_per_second),
+        "round_trip_ms": milliseconds,
+    }
+    if status.step_seconds:
+        path["step_seconds"] = _rounded(status.step_seconds)
     model = str(status.model_bytes // 4) if status.model_bytes else "MODEL"  # a parameter count
     yield "plan", " ".join(["hf-diloco plan", model, *as_flags(path | _plan_settings(status))]), ""
+
+
+def _rounded(value: float) -> str:
+    """Format a number with three significant digits."""
+    return f"{float(f'{value:.3g}'):g}"
 
 
 def _direct_route(host: str, port: int) -> Iterator[Finding]:
@@ -153,7 +163,7 @@ def _through_proxy(proxy: Proxy, host: str, port: int) -> Finding:
     return "proxy", f"{proxy} connects to {join_address(host, port)}", ""
 
 
-def _plan_settings(status: Status) -> dict[str, int | str]:
+def _plan_settings(status: Status) -> dict[str, Any]:
     """Extract the options for `hf-diloco plan` from a run's status."""
     settings = {
         "num_learners": max(sum(learner.state != "left" for learner in status.learners), status.learners_needed or 0),
@@ -165,7 +175,7 @@ def _plan_settings(status: Status) -> dict[str, int | str]:
         "total_steps": status.total_steps,
         "eval_every": status.eval_every,
     }
-    return {name: value for name, value in settings.items() if value}
+    return {name: value for name, value in settings.items() if value and name not in status.automatic_settings}
 
 
 def _clock(ahead_seconds: float) -> Finding:
@@ -178,16 +188,29 @@ def _clock(ahead_seconds: float) -> Finding:
 
 
 def _bandwidth(status: Status, up: float, down: float) -> Finding:
-    """Compare the measured bandwidth with what the run's learners need."""
-    *needs, early = network_of_learner(status)
-    if status.is_behind and status.effective_sync_every and status.sync_every:
-        # The current traffic is what the links allow, which is less than the configured merge interval needs.
-        needs = [rate * status.effective_sync_every / status.sync_every for rate in needs]
+    """Say how a learner with the measured bandwidth would take part in the run."""
     found = f"{decimal(int(up))}/s up, {decimal(int(down))}/s down"
-    if any(needs):
-        found += f"; a learner of this run needs {decimal(int(needs[0]))}/s and {decimal(int(needs[1]))}/s{early}"
-    is_enough = up > needs[0] and down > needs[1]
-    return "bandwidth", found, "" if is_enough else "Merges will be less frequent. Use --wire-format int4 to send less."
+    if not (status.model_bytes and status.step_seconds and up and down):
+        return "bandwidth", found, ""
+    settings = _plan_settings(status)
+    settings.pop("num_learners", None)
+    config = SyncerConfig(**settings)
+    model_per_step = status.model_bytes / 2 / status.step_seconds  # in bf16 and bytes per second
+    links = [LinkSteps(model_per_step / up, model_per_step / down)]
+    for learner in status.learners:
+        if learner.state == "training":
+            rates = learner.upload_bytes_per_second, learner.download_bytes_per_second
+            links.append(LinkSteps(*(model_per_step / rate if rate else 0.0 for rate in rates)))
+    plan = plan_links(config, dict(enumerate(links)))
+    own = plan.uploads[0]
+    found += f"; a learner here would send {own.wire_format} every {own.interval:,.0f} steps"
+    if own.role is not Role.TOO_SLOW:
+        return "bandwidth", found, ""
+    needed = decimal(int(model_per_step / plan.max_download_steps))
+    remedy = f"That is too slow to help this run. Use a link that downloads {needed}/s"
+    if not config.is_automatic("wire_format"):
+        remedy += ", or resume the syncer with --wire-format auto"
+    return "bandwidth", found, f"{remedy}."
 
 
 def _transfer() -> Finding:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import statistics
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
@@ -51,9 +52,10 @@ def plan(
         float,
         typer.Option(
             "--bandwidth-mbps",
+            "--upload-mbps",
             "--line-mbit",
             callback=_positive,
-            help="Bandwidth of each learner in Mbit/s, in its slower direction.",
+            help="Upload bandwidth of each learner in Mbit/s.",
         ),
     ] = 1000.0,
     syncer_line_mbit: Annotated[
@@ -62,7 +64,7 @@ def plan(
             "--syncer-bandwidth-mbps",
             "--syncer-line-mbit",
             callback=_positive,
-            show_default="--bandwidth-mbps",
+            show_default="that of a learner, in its faster direction",
             help="Bandwidth of each syncer host in Mbit/s.",
         ),
     ] = None,
@@ -81,11 +83,15 @@ def plan(
         int | None,
         typer.Option(min=1, show_default=False, help="Train LoRA adapters of this rank, on all linear layers."),
     ] = None,
+    download_mbps: Annotated[
+        float | None,
+        typer.Option(callback=_positive, show_default="--bandwidth-mbps", help="Download bandwidth of each learner."),
+    ] = None,
 ) -> None:
     """Estimate a run's bandwidth, CPU, memory, disk use and goodput.
 
-    The wire format, the number of syncer shards and the merge interval are chosen to fit the hardware, unless you set
-    them. Pass --total-steps to also estimate totals for the whole run.
+    It predicts the wire formats and the merge interval that the run will choose, and recommends a number of syncer
+    shards. Pass --total-steps to also estimate totals for the whole run.
     """
     from hf_diloco.kernels import num_cores  # these load torch, which takes seconds
     from hf_diloco.model.shapes import trained_shapes
@@ -100,13 +106,15 @@ def plan(
         num_learners=num_learners,
         step_seconds=step_seconds,
         learner_mbit=line_mbit,
-        syncer_mbit=syncer_line_mbit or line_mbit,
+        learner_download_mbit=download_mbps,
+        syncer_mbit=syncer_line_mbit or max(line_mbit, download_mbps or 0),
         round_trip_seconds=round_trip_ms / 1000,
         machines=SPOT if spot else OWNED,
         syncer_memory_bytes=syncer_memory_gb * 1e9,
         syncer_cpu=SyncerCpu(syncer_cores),
     )
-    needs = Needs(shapes, recommended(shapes, settings, site, nproc_per_learner), num_learners, nproc_per_learner)
+    config = recommended(shapes, settings, site, nproc_per_learner)
+    needs = Needs(shapes, config, num_learners, nproc_per_learner, site)
     goodputs = goodput(needs, site, DECOUPLED), goodput(needs, site, ELASTIC)
     table = Table(box=None, pad_edge=False, show_header=False)
     for row in _rows(needs, site, goodputs):
@@ -114,6 +122,7 @@ def plan(
     typer.echo(
         f"Estimates for {needs.layout.num_parameters:,} trained parameters, {num_learners} learners, "
         f"{step_seconds:g} s per step, {line_mbit:,g} Mbit/s"
+        + (f" up and {download_mbps:,g} down" if download_mbps else "")
         + (f", {round_trip_ms:g} ms round trip" if round_trip_ms else "")
         + (", spot instances\n" if spot else "\n")
     )
@@ -130,7 +139,10 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     mbit = needs.mbit(site.step_seconds)
     early = needs.early_merges(site)[:num_steps]
     for name, rate in (("a learner", mbit), (syncer, mbit * site.num_learners * needs.shard_fraction)):
-        yield f"network of {name}", f"{_figures(rate)} Mbit/s each way in steady state"
+        direction = "each way"
+        if needs.uploads != needs.merges:
+            direction = f"of merges and {_figures(rate * needs.uploads / needs.merges)} of updates"
+        yield f"network of {name}", f"{_figures(rate)} Mbit/s {direction} in steady state"
         if early:
             factor = needs.traffic(statistics.fmean(early)) / needs.per_step
             yield f"  first {len(early):,} steps", f"up to {_figures(rate * factor)} Mbit/s on average"
@@ -183,14 +195,30 @@ def _size(size_bytes: float) -> str:
 
 
 def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
-    config = needs.config
-    ranks = {"nproc_per_learner": num_ranks} if num_ranks > 1 else {}
-    flags = as_flags({"num_learners": needs.num_learners, **ranks, **needs.chosen_settings, **given})
+    ranks = as_flags({"nproc_per_learner": num_ranks} if num_ranks > 1 else {})
+    settings = {**needs.chosen_settings, **given}
+    syncer = as_flags({"expected_learners": needs.num_learners, **settings})
     fragments = "1 fragment," if needs.layout.num_fragments == 1 else f"{needs.layout.num_fragments} fragments, each"
-    return (
-        f"Recommended: {fragments} merged every {config.sync_every} steps in {config.wire_format}.\n"
-        f"  hf-diloco launch {' '.join(flags)} train.py"
-    )
+    formats = needs.upload_format
+    if needs.links.download_format != formats:
+        formats += f" up and {needs.links.download_format} down"
+    lines = [
+        f"Expected: {fragments} merged every {needs.sync_every} steps in {formats}.",
+        "Start the syncer on HOST, and join from each machine with a copy of runs/a/token:",
+        _command("syncer", "--listen", "0.0.0.0:29600", "--run-dir", "runs/a", *syncer),
+        _command("join", "HOST:29600", "--token-file", "token", *ranks, "train.py"),
+    ]
+    if needs.config.syncer_shards > 1:
+        lines += [
+            f"Start each other shard on a host of its own, with an --index from 1 to {needs.config.syncer_shards - 1}:",
+            _command("shard", "HOST:29600", "--index", "1", "--shard-dir", "runs/a-shard", "--token-file", "token"),
+        ]
+    launch = _command("launch", "--num-learners", str(needs.num_learners), *ranks, *as_flags(settings), "train.py")
+    return "\n".join([*lines, "Or start everything with one command:", launch])
+
+
+def _command(*words: str) -> str:
+    return f"  hf-diloco {shlex.join(words)}"
 
 
 def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[str]:
@@ -205,7 +233,7 @@ def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[
             f"The syncer does not fit in {_size(site.syncer_memory_bytes)} per host. Raise --syncer-memory-gb, or omit "
             "--syncer-shards."
         )
-    if (excess := needs.mbit(site.step_seconds) / needs.available_mbit(site)) > 1:
+    if (excess := needs.network_load(site)) > 1:
         yield (
             f"With {_figures(needs.available_mbit(site))} Mbit/s per learner, merges will be {_figures(excess)} times "
             "less frequent than requested. Omit --sync-every and --preset to get an interval that fits."
@@ -229,9 +257,9 @@ def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[
         )
     if (excess := needs.merges_per_second(site) / needs.merges_per_second_in_flight(site)) > 1:
         yield f"The round trip will make merges {_figures(excess)} times less frequent. Raise --sync-every."
-    if config.sync_every > _LONG_SYNC_EVERY:
+    if needs.sync_every > _LONG_SYNC_EVERY:
         yield (
-            f"Model quality has not been measured with {config.sync_every:,} steps between merges. More bandwidth or "
+            f"Model quality has not been measured with {needs.sync_every:,} steps between merges. More bandwidth or "
             "LoRA (--lora-rank) allows a shorter interval."
         )
     if site.num_learners > 1 and goodputs[1] >= _COMPARABLE_GOODPUT * goodputs[0]:

@@ -1,7 +1,7 @@
 """Estimates a run's bandwidth, CPU, memory, disk use and goodput, and recommends settings for the hardware.
 
-The estimates use the same fragment layout, merge schedule and flow control as a real run. `benchmarks/planning/plan.py`
-compares them with measurements.
+The estimates use the same fragment layout, merge schedule, link policy and flow control as a real run.
+`benchmarks/planning/plan.py` compares them with measurements.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
+from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, LinkSteps, plan_links
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
@@ -34,8 +35,7 @@ from hf_diloco.syncer.shards.capacity import (
     state_bytes_per_parameter,
 )
 
-_FORMATS = ("bf16", "int8", "int4")  # in order of preference
-_BANDWIDTH_FRACTION = 0.5  # the rest is left for joining learners and other traffic
+_CHEAPER_FORMATS = ("int8", "int4")  # for a syncer whose CPU is the limit, in order of preference
 _PAYLOAD_FRACTION = 0.9  # of the rate of a busy link; the rest goes to headers and congestion control
 _CPU_FRACTION = 0.75  # the rest is left for checkpoints and joining learners
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
@@ -75,16 +75,22 @@ SPOT = Machines(up_seconds=2.2 * 3600, away_seconds=1.8 * 3600)
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """The hardware available to a run. Each bandwidth is a host's upload or download Mbit/s, whichever is lower."""
+    """The hardware available to a run. Bandwidths are in Mbit/s."""
 
     num_learners: int
     step_seconds: float
-    learner_mbit: float
+    learner_mbit: float  # of its upload
     syncer_mbit: float
     machines: Machines = OWNED
     syncer_memory_bytes: float = math.inf  # per host
     syncer_cpu: SyncerCpu | None = None  # None: never the limit
     round_trip_seconds: float = 0.0
+    learner_download_mbit: float | None = None  # if it differs
+
+    @property
+    def downstream(self) -> Site:
+        """The same site, with the learners' download in place of their upload."""
+        return replace(self, learner_mbit=self.learner_download_mbit or self.learner_mbit)
 
     @property
     def connection_mbit(self) -> float:
@@ -118,20 +124,26 @@ class CpuSeconds(NamedTuple):
 
 
 class Needs:
-    """Estimates the resource requirements of a run. Sizes are in bytes, and traffic is per learner in each direction.
+    """Estimates the resource requirements of a run. Sizes are in bytes, and traffic is per learner.
 
     Args:
         shapes: The shapes of the trainable tensors, by name.
         config: The run's settings.
         num_learners: The number of learners.
         num_ranks: The number of processes per learner.
+        site: The links to which the run adapts its formats and interval. By default, they are unlimited.
 
     Raises:
         ConfigError: The model is too small for the number of fragments or syncer shards.
     """
 
     def __init__(
-        self, shapes: Mapping[str, Sequence[int]], config: SyncerConfig, num_learners: int, num_ranks: int = 1
+        self,
+        shapes: Mapping[str, Sequence[int]],
+        config: SyncerConfig,
+        num_learners: int,
+        num_ranks: int = 1,
+        site: Site | None = None,
     ) -> None:
         self.layout = layout_of(config, shapes)
         self.config = config
@@ -142,11 +154,18 @@ class Needs:
         )
         sizes = [fragment.num_parameters for fragment in self.layout.fragments]
         self.join = sum(encoded_size(size, "fp32") for size in sizes)
-        self.merges = sum(encoded_size(size, config.wire_format) for size in sizes)  # one of each fragment
         self.state = sum(sizes) * state_bytes_per_parameter(self._resolved)
         self.checkpoint = sum(sizes) * checkpoint_bytes_per_parameter(self._resolved)
         num_owned = len(fragments_of(COORDINATOR, config.syncer_shards, self._num_fragments))
         self.shard_fraction = num_owned / self._num_fragments  # of the largest shard
+
+        link = LinkSteps(self._model_steps(site), self._model_steps(site.downstream)) if site else LinkSteps()
+        self.links = plan_links(self._resolved, dict.fromkeys(range(num_learners), link))
+        self._min_interval = self.links.min_interval if config.is_automatic("sync_every") else 0.0
+        self.sync_every = max(config.sync_every, math.ceil(self._min_interval))
+        self.upload_format = self.links.uploads[0].wire_format
+        self.uploads = sum(encoded_size(size, self.upload_format) for size in sizes)  # one of each fragment
+        self.merges = sum(encoded_size(size, self.links.download_format) for size in sizes)
 
         members = Members(self._resolved)
         lag_steps = _MULTI_RANK_LAG_STEPS if num_ranks > 1 else 0
@@ -157,12 +176,18 @@ class Needs:
         # A learner answers at one step boundary and applies the merge at the next.
         self._protocol_merges_per_step = min(self._window, flow.max_open_rounds(), len(sizes) / (2 + lag_steps))
         due = DueFragments(self._resolved)
-        due.advance(0, 1)
+        due.advance(0, 1, self._min_interval)
         num_first = math.ceil(min(len(sizes) / due.interval, self._protocol_merges_per_step))
         self._num_in_transit = min(max(flow.steady_window(members.present[0]), num_first), self._window)
         self._num_planned = min(round(lag_steps * len(sizes) / config.sync_every), self._num_in_transit)
         num_open = min(flow.max_open_rounds(), 2 * self._num_in_transit)
         self._open_fraction = min(math.ceil(num_open / config.syncer_shards), num_owned) / len(sizes)
+
+    def _model_steps(self, site: Site) -> float:
+        return encoded_size(self.layout.num_parameters, "bf16") / self._bytes_per_step(site)
+
+    def _bytes_per_step(self, site: Site) -> float:
+        return _PAYLOAD_FRACTION * self.available_mbit(site) * 1e6 / 8 * site.step_seconds
 
     @property
     def chosen_settings(self) -> dict[str, Any]:
@@ -174,7 +199,7 @@ class Needs:
     @property
     def network_memory(self) -> int:
         """The part of `memory` that is used by RPC processes and by the payloads of merges in progress."""
-        updates = self._open_fraction * self.merges
+        updates = self._open_fraction * self.uploads
         connections = self.num_learners * (updates + _CONNECTION_BYTES) + self.traffic(_NUM_SEND_BUFFERS)
         num_others = self.config.syncer_shards - 1
         upload = min(_NUM_UPLOAD_BUFFERS * self.join // self._num_fragments, MAX_HELD_BYTES)
@@ -208,18 +233,24 @@ class Needs:
 
     def _learner_memory(self, num_in_transit: int) -> int:
         received = (2 * num_in_transit + 2) * self.join
-        sent = min(2 * num_in_transit, self._num_fragments) * self.merges
+        sent = min(2 * num_in_transit, self._num_fragments) * self.uploads
         buffers = min(MAX_QUEUED_BYTES + _SCRATCH_BYTES, self.join)
         return self.join + (received + sent) // self._num_fragments + buffers + self.learner_network_memory
 
     @property
     def per_step(self) -> float:
-        """The bytes transferred per step in steady state."""
-        return self.merges / self.config.sync_every
+        """The bytes downloaded per step in steady state."""
+        return self.merges / self.sync_every
 
     def mbit(self, step_seconds: float) -> float:
-        """Return the required bandwidth per learner in Mbit/s."""
+        """Return the required download bandwidth per learner in Mbit/s."""
         return self.per_step * 8 / 1e6 / step_seconds
+
+    def network_load(self, site: Site) -> float:
+        """Return the steady-state utilization of a learner's link, in its busier direction."""
+        download = self.mbit(site.step_seconds)
+        upload = download * self.uploads / self.merges
+        return max(upload / self.available_mbit(site), download / self.available_mbit(site.downstream))
 
     def available_mbit(self, site: Site) -> float:
         """Return the bandwidth per learner if each syncer shard has its own host."""
@@ -230,7 +261,7 @@ class Needs:
     def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
         """Return the time needed to merge the updates of all learners for one fragment."""
         orthogonalizes = is_orthogonalized(self.config.merge, self.layout.shapes, self.config.outer_boost)
-        cost = cpu.cost(self.config.wire_format, orthogonalizes=orthogonalizes and self.num_learners > 1)
+        cost = cpu.cost(self.upload_format, orthogonalizes=orthogonalizes and self.num_learners > 1)
         size = self.layout.num_parameters / self._num_fragments
         journal = self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE / cpu.cores
         per_update = size * cost.update + _PROTOCOL_SECONDS_PER_UPDATE
@@ -246,7 +277,7 @@ class Needs:
 
     def merges_per_second(self, site: Site) -> float:
         """Return the configured rate of fragment merges in steady state."""
-        return self._num_fragments / self.config.sync_every / site.step_seconds
+        return self._num_fragments / self.sync_every / site.step_seconds
 
     def max_merges_per_second(self, site: Site) -> float:
         """Return the maximum fragment merge rate that the shards' CPUs can sustain."""
@@ -273,7 +304,7 @@ class Needs:
         limit = self._max_merges_per_step(site)
         counts: list[float] = []
         while True:
-            due.advance(len(counts), len(counts) + 1)
+            due.advance(len(counts), len(counts) + 1, self._min_interval)
             if due.interval >= self.config.sync_every:
                 return counts
             counts.append(min(self._num_fragments / due.interval, limit))
@@ -281,7 +312,7 @@ class Needs:
     def num_merges(self, site: Site, num_steps: int) -> float:
         """Return the total number of fragment merges in a run, including the extra merges at its start and end."""
         early = self.early_merges(site)[: num_steps - 1]
-        steady = min(self._num_fragments / self.config.sync_every, self._max_merges_per_step(site))
+        steady = min(self._num_fragments / self.sync_every, self._max_merges_per_step(site))
         return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
 
     def mean_interval(self, site: Site, num_steps: int) -> float:
@@ -290,21 +321,22 @@ class Needs:
 
     def join_seconds(self, site: Site) -> float:
         """Estimate how long one learner takes to download the model while the others train."""
+        site = site.downstream
         mbit = min(site.learner_mbit, min(site.syncer_mbit, site.connection_mbit) / self.shard_fraction)
         return self.join * 8 / (_PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
 
     def _max_merges_per_step(self, site: Site) -> float:
-        bytes_per_step = _PAYLOAD_FRACTION * self.available_mbit(site) * 1e6 / 8 * site.step_seconds
+        link_limit = self._num_fragments / self.sync_every * _PAYLOAD_FRACTION / self.network_load(site)
         cpu_limit = self.max_merges_per_second(site) * site.step_seconds
         latency_limit = self.merges_per_second_in_flight(site) * site.step_seconds
-        return min(self._protocol_merges_per_step, bytes_per_step / self.traffic(1), cpu_limit, latency_limit)
+        return min(self._protocol_merges_per_step, link_limit, cpu_limit, latency_limit)
 
     def merges_per_second_in_flight(self, site: Site) -> float:
         """Return the maximum fragment merge rate allowed by the flow control window and the round-trip time."""
         return self._window / site.round_trip_seconds if site.round_trip_seconds else math.inf
 
     def traffic(self, num_merges: float) -> float:
-        """Return the bytes that each learner transfers in each direction for ``num_merges`` fragment merges."""
+        """Return the bytes that each learner downloads for ``num_merges`` fragment merges."""
         return num_merges * self.merges / self._num_fragments
 
     def tape(self, site: Site, num_steps: int) -> float:
@@ -374,7 +406,8 @@ class Needs:
         upload = (
             self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit, site.connection_mbit) * 1e6)
         )
-        return upload + site.step_seconds + 2 * (site.seconds(self.traffic(1)) + site.round_trip_seconds)
+        merge = site.seconds(self.uploads / self._num_fragments) + site.downstream.seconds(self.traffic(1))
+        return upload + site.step_seconds + merge + 2 * site.round_trip_seconds
 
 
 def recommended(
@@ -382,8 +415,9 @@ def recommended(
 ) -> SyncerConfig:
     """Recommend values for the settings that the user did not specify.
 
-    The syncer is split into enough shards to fit in memory. If the network or the syncer's CPU is too slow, this
-    function first compresses the updates, then adds shards for as long as that helps, and finally increases H.
+    The run adapts to its links by itself. The syncer is split into enough shards to fit in memory, and so that its own
+    link does not force int2 or a longer interval. If its CPU is too slow, this function first compresses the updates,
+    then adds shards for as long as that helps, and finally increases H.
 
     Raises:
         ConfigError: A setting is invalid, or the syncer does not fit in memory with any number of shards.
@@ -398,29 +432,29 @@ def recommended(
     def needs_with(**chosen: Any) -> Needs:
         if chosen["syncer_shards"] > base.num_fragments:
             chosen["num_fragments"] = num_fragments
-        return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks)
+        return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks, site)
 
-    def fit(num_shards: int) -> tuple[Needs, float, float]:
-        """Choose a wire format for ``num_shards`` shards, and return the ``Needs``, network load and CPU load."""
-        candidates = []
-        for wire_format in _FORMATS:
-            needs = needs_with(syncer_shards=num_shards, wire_format=wire_format)
-            network = needs.mbit(site.step_seconds) / (_BANDWIDTH_FRACTION * needs.available_mbit(site))
-            if network <= 1 or wire_format == _FORMATS[-1]:  # measuring the CPU takes time
-                candidates.append((needs, network, needs.cpu_load(site) / _CPU_FRACTION))
-                if max(candidates[-1][1:]) <= 1:
-                    break
-        return min(candidates, key=lambda candidate: max(candidate[1:]))
+    def fit(num_shards: int) -> Needs:
+        """Return the needs with ``num_shards`` shards, and with a smaller format if that relieves a busy CPU."""
+        best = needs_with(syncer_shards=num_shards)
+        for wire_format in _CHEAPER_FORMATS:
+            if best.cpu_load(site) > _CPU_FRACTION:
+                other = needs_with(syncer_shards=num_shards, wire_format=wire_format)
+                if other.uploads < best.uploads and other.cpu_load(site) < best.cpu_load(site):
+                    best = other
+        return best
 
     is_fixed = "syncer_shards" in given
     for num_shards in [base.syncer_shards] if is_fixed else range(1, most_shards + 1):
-        needs, network, cpu = fit(num_shards)
-        if (excess := max(network, cpu)) > 1:
-            useful_for_cpu = num_shards if needs.is_coordinator_bound(site) else most_shards
-            if not is_fixed and num_shards < (useful_for_cpu if cpu > network else useful_shards):
+        needs = fit(num_shards)
+        is_coarse = base.is_automatic("wire_format") and needs.upload_format == SMALLEST_FORMAT
+        if not is_fixed and num_shards < useful_shards and (is_coarse or needs.links.interval > base.sync_every):
+            continue
+        if (excess := needs.cpu_load(site) / _CPU_FRACTION) > 1:
+            if not is_fixed and num_shards < most_shards and not needs.is_coordinator_bound(site):
                 continue
-            sync_every = math.ceil(base.sync_every * excess)
-            needs = needs_with(syncer_shards=num_shards, wire_format=needs.config.wire_format, sync_every=sync_every)
+            sync_every = math.ceil(needs.sync_every * excess)
+            needs = needs_with(syncer_shards=num_shards, wire_format=needs.upload_format, sync_every=sync_every)
         if is_fixed or needs.memory <= site.syncer_memory_bytes:
             return needs.config
     raise ConfigError(
@@ -437,7 +471,7 @@ def goodput(needs: Needs, site: Site, method: str) -> float:
     """
     up_seconds = site.machines.up_seconds
     away_seconds = site.machines.away_seconds
-    unmerged_seconds = (needs.config.sync_every / 2 + needs.config.overlap_steps) * site.step_seconds
+    unmerged_seconds = (needs.sync_every / 2 + needs.config.overlap_steps) * site.step_seconds
     cluster = Cluster(
         num_chips=site.num_learners,
         chips_per_slice=1,
@@ -445,7 +479,7 @@ def goodput(needs: Needs, site: Site, method: str) -> float:
         step_seconds=(site.step_seconds,),
         chip_hours_between_failures=up_seconds / 3600,
         away_seconds=away_seconds,
-        restart_seconds=unmerged_seconds + needs.join * 8 / (needs.available_mbit(site) * 1e6),
+        restart_seconds=unmerged_seconds + needs.join * 8 / (needs.available_mbit(site.downstream) * 1e6),
         shrink_seconds=_RECONFIGURE_SECONDS,
         grow_seconds=_RECONFIGURE_SECONDS,
         num_sites=site.num_learners,
@@ -453,5 +487,6 @@ def goodput(needs: Needs, site: Site, method: str) -> float:
         num_parameters=needs.layout.num_parameters,
     )
     days = _NUM_SIMULATED_FAILURES * up_seconds / 86400 / site.num_learners
-    simulated = measure(cluster, method, needs.config, days=days)["goodput_percent"] / 100
+    config = replace(needs.config, wire_format=needs.upload_format, sync_every=needs.sync_every)
+    simulated = measure(cluster, method, config, days=days)["goodput_percent"] / 100
     return simulated * (1 + away_seconds / up_seconds) if method == ELASTIC else simulated

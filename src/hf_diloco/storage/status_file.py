@@ -67,6 +67,8 @@ class LearnerStatus(Struct, kw_only=True):
     wire_format: str | None = None  # of its uploads
     sync_every: Annotated[float | None, _help("Steps between two of the learner's updates of a fragment.")] = None
     needed_bytes_per_second: Annotated[float | None, _help("Download rate needed, if its link is too slow.")] = None
+    upload_bytes_per_second: Annotated[float | None, _help("Measured upload bandwidth of its link.")] = None
+    download_bytes_per_second: Annotated[float | None, _help("Measured download bandwidth of its link.")] = None
 
     @property
     def host_name(self) -> str:

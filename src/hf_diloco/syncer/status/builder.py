@@ -130,7 +130,13 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.wire_format = upload.wire_format
             learner.sync_every = round(upload.interval)
             learner.needed_bytes_per_second = run.rounds.traffic.needed_bytes_per_second(member)
+            learner.upload_bytes_per_second = _rate(member.upload_meter.seconds_per_byte)
+            learner.download_bytes_per_second = _rate(member.download_seconds_per_byte)
     return msgspec.structs.replace(status, **run.rounds.waits_for(now))
+
+
+def _rate(seconds_per_byte: float | None) -> float | None:
+    return round(1 / seconds_per_byte, 1) if seconds_per_byte else None
 
 
 def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, str]]:
