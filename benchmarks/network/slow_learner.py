@@ -11,8 +11,9 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import statistics
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
 from emulated_hosts import CLI, Hosts, emulated_hosts
@@ -26,7 +27,8 @@ SLOW, SYNCER = 0, 3  # hosts
 _SPARE_SECONDS = 900
 
 
-def train(hosts: Hosts, run: RunDirectory, options: argparse.Namespace) -> None:
+def train(hosts: Hosts, run: RunDirectory, options: argparse.Namespace) -> dict[int, float]:
+    """Run to the end, and return the share of the time that each learner's training thread has waited."""
     script = Path(__file__).absolute().with_name("slow_learner_train.py")
     join = [*CLI, "join", f"{far_address(SYNCER)}:29600", "--token-file", "run/token", script]
     join += [WIDTH, NUM_LAYERS, options.steps, options.step_seconds]
@@ -36,18 +38,31 @@ def train(hosts: Hosts, run: RunDirectory, options: argparse.Namespace) -> None:
     hosts.wait_until(lambda: '"join"' in run.tape.read_text(), "the slow learner", _SPARE_SECONDS)
     for host in (1, 2):
         hosts.start(host, [*join, f"learner-{host}"])
-    hosts.wait_until(hosts.have_finished, "the end of the run", options.steps * options.step_seconds + _SPARE_SECONDS)
+    waits = defaultdict(list)
+
+    def observe() -> bool:
+        for row in _rows(run):
+            if row["state"] == "training" and row["computing"] is not None:
+                waits[row["learner_id"]].append(1 - row["computing"])
+        return hosts.have_finished()
+
+    hosts.wait_until(observe, "the end of the run", options.steps * options.step_seconds + _SPARE_SECONDS)
+    return {learner_id: statistics.fmean(samples) for learner_id, samples in waits.items()}
 
 
-def report(run: RunDirectory, step_seconds: float) -> bool:
+def _rows(run: RunDirectory) -> list[dict]:
+    return json.loads((run.path / "status.json").read_text())["learners"]
+
+
+def report(run: RunDirectory, waits: dict[int, float]) -> bool:
     tape = read_tape(run.tape)
     updates = [one for line in tape if line["kind"] == "round" for one in line["participants"]]
     print("initial upload by learner", next(line["learner_id"] for line in tape if line["kind"] == "values"))
     passes = True
-    for row in json.loads((run.path / "status.json").read_text())["learners"]:
+    for row in _rows(run):
         formats = Counter(one["wire_format"] for one in updates if one["learner_id"] == row["learner_id"])
         merged = row["tokens_merged"] / max(row["tokens_trained"], 1)
-        waiting = row["paused_seconds"] / (max(row["steps"], 1) * step_seconds)
+        waiting = waits.get(row["learner_id"], 1.0)
         print(
             f"learner {row['learner_id']}: {row['steps']} steps, {merged:.1%} of the tokens merged, "
             f"waited {waiting:.2%} of the time, updates {dict(formats)}"
@@ -74,8 +89,8 @@ def main() -> None:
     slow = Link(mbps=5 * upload_mbps, upload_mbps=upload_mbps, round_trip_ms=40)
     run = RunDirectory(directory / "run")
     with emulated_hosts([slow, None, None, None], directory) as hosts:
-        train(hosts, run, options)
-    sys.exit(not report(run, options.step_seconds))
+        waits = train(hosts, run, options)
+    sys.exit(not report(run, waits))
 
 
 if __name__ == "__main__":

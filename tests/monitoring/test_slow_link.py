@@ -33,7 +33,7 @@ def test_wrapped_line_is_printed_whole_if_a_part_of_it_changes(monkeypatch):
     [
         (1e6, None, "bf16 every 24", ""),
         (1e4, None, "int2 every 35", ""),
-        (1e3, None, "int2 every", "Use a link that downloads 7.3 kB/s."),
+        (1e3, None, "int2 every", "Use a link that downloads 11.9 kB/s."),
         (1e3, 1e3, "int2 every 352", ""),
     ],
 )

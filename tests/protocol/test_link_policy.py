@@ -83,7 +83,7 @@ def test_lone_learner_keeps_its_precision():
     assert plan_links(SyncerConfig(), links(260)).uploads[0].wire_format == "bf16"
 
 
-@pytest.mark.parametrize("upload", [3, 12, 15, 75, 1365])
+@pytest.mark.parametrize("upload", [3, 12, 15, 75, 1092])
 def test_noise_at_a_threshold_changes_the_formats_at_most_once(upload):
     config, generator = SyncerConfig(), random.Random(0)
     plan, choices = None, []

@@ -127,6 +127,11 @@ def test_choices_do_not_depend_on_the_unit_of_time():
     assert [merge["digest"] for merge in runs[0].merges] == [merge["digest"] for merge in runs[1].merges]
 
 
+def test_last_download_is_precise():
+    merges = Run([260, 260], 100).finish().merges
+    assert [merge["formats"][1] for merge in merges[-4:]] == ["int4", "int8", "int8", "int8"]
+
+
 def test_fast_links_give_the_same_model_as_bf16():
     assert Run([2, 2], 40).finish().state.digests == Run([2, 2], 40, wire_format="bf16").finish().state.digests
 

@@ -159,6 +159,8 @@ class _FinishedRun:
         revived = set(range(self._run.first_mark))
         # A diverged learner shrinks the marks that it lacks. int4 rounds by up to a third, which can change their sign.
         may_be_negative = torch.zeros(len(self._fragments), NUM_MARKS, dtype=torch.bool)
+        # An int2 download defers small marks to a later merge, and a restart of the syncer forgets them.
+        may_be_deferred: list[set[int]] = [set() for _ in self._fragments]
         for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
@@ -172,6 +174,8 @@ class _FinishedRun:
                     marks = set(sorted(own)[-update.steps :])
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
                 self._marks[merge.fragment_index].update(marks)
+                if merge.formats is not None and merge.formats.download == "int2":
+                    may_be_deferred[merge.fragment_index] |= marks
         for index, (counts, values) in enumerate(zip(self._marks, self._fragments, strict=True)):
             twice = sorted(mark for mark, times in counts.items() if times > 1)
             expect(not twice, f"merges: fragment {index} has merged the steps {twice} twice")
@@ -179,7 +183,7 @@ class _FinishedRun:
             expect(not extra, f"merges: fragment {index} has the steps {extra}, which were undone or never merged")
             if self._run.options["on_arrival"] == "carry":  # otherwise a late update replaces the one before it
                 sizes = torch.where(may_be_negative[index], values.abs(), values)
-                missing = set(counts) - _marks(sizes > _MIN_MARK)
+                missing = set(counts) - _marks(sizes > _MIN_MARK) - may_be_deferred[index]
                 expect(not missing, f"merges: fragment {index} lacks the merged steps {missing}")
 
     def _check_tokens(self) -> None:

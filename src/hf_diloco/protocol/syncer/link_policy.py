@@ -18,12 +18,13 @@ from typing import NamedTuple
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 
 SMALLEST_FORMAT = "int2"
+SMALLEST_FINAL_FORMAT = "int8"  # of the last download, whose rounding error no later merge corrects
 _MAX_LOADS = {"bf16": 0.125, "int8": 0.25, "int4": 0.8}  # the part of an interval that a format may occupy a link for
 _UPLOAD_LOAD = 0.9
 _DOWNLOAD_LOAD = 0.8  # leaves room for a learner that has to catch up
 _MIN_ROUND_TRIPS = 1.5  # per interval; with few fragments, a fragment's upload and download cannot overlap
 _SIMILAR = 1.5  # a link that needs at most this many times the interval of the fastest ones counts as one of them
-_MAX_DOWNLOAD_STRETCH = 2.0  # of the interval, so that a slower link can follow
+_MAX_DOWNLOAD_STRETCH = 1.6  # of the interval, so that a slower link can follow
 _MAX_PARTNER_STRETCH = 8.0  # of the interval, so that the fastest learner does not merge alone
 _HYSTERESIS = 1.3  # by which a measurement must pass a threshold to undo an earlier choice
 
@@ -67,7 +68,7 @@ class LinkPlan:
     min_interval: float = 0.0  # the shortest that the links allow, which also limits the early merges
     uploads: Mapping[int, UploadPlan] = field(default_factory=dict)  # by learner
     pace_setters: frozenset[int] = frozenset()  # the learners whose links set the interval
-    max_download_steps: float = math.inf  # a link with a longer `LinkSteps.download` is too slow
+    max_download_steps: float = math.inf  # the `LinkSteps.download` that a link that is too slow has to reach
 
 
 def relative_size(wire_format: str) -> float:
@@ -136,7 +137,7 @@ def plan_links(
         else:
             role = Role.OCCASIONAL if who in followers else Role.TOO_SLOW
             uploads[who] = UploadPlan(formats[who], interval * math.ceil(needs[who] / interval), role)
-    return LinkPlan(download_format, interval, min_interval, uploads, pace_setters, max_download_steps)
+    return LinkPlan(download_format, interval, min_interval, uploads, pace_setters, max_download_steps / _HYSTERESIS)
 
 
 def _pace_setters(config: SyncerConfig, needs: Mapping[int, float], previous: LinkPlan) -> frozenset[int]:
@@ -158,8 +159,8 @@ def _followers(links: Mapping[int, LinkSteps], max_download_steps: float, previo
     """Return the learners that can download every merge."""
     followers = set()
     for who, link in links.items():
-        has_followed = who in previous.uploads and previous.uploads[who].role is not Role.TOO_SLOW
-        if link.download <= max_download_steps * (_HYSTERESIS if has_followed else 1.0):
+        was_too_slow = who in previous.uploads and previous.uploads[who].role is Role.TOO_SLOW
+        if link.download * (_HYSTERESIS if was_too_slow else 1.0) <= max_download_steps:
             followers.add(who)
     return followers
 

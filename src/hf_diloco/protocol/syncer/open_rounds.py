@@ -15,7 +15,7 @@ from hf_diloco.protocol.messages import Ask, Formats, RoundClosed, RoundId, Send
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.link_policy import relative_size
+from hf_diloco.protocol.syncer.link_policy import SMALLEST_FINAL_FORMAT, relative_size
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.requests import Requests
 from hf_diloco.protocol.syncer.shares import WorkShares
@@ -374,11 +374,13 @@ class OpenRounds(dict[int, OpenRound]):
         return [*actions, merge]
 
     def _formats(self, round: OpenRound) -> Formats | None:
+        if not self._config.is_automatic("wire_format"):
+            return None
         upload = min((update.wire_format for update in round.updates.values()), key=relative_size)
-        formats = Formats(upload, self._traffic.plan.download_format)
-        return (
-            formats if self._config.is_automatic("wire_format") and {*formats} != {self._config.wire_format} else None
-        )
+        download = self._traffic.plan.download_format
+        if round.final or all(member.out_of_data or member.is_leaving for member in self._members.present):
+            download = max(download, SMALLEST_FINAL_FORMAT, key=relative_size)
+        return None if upload == download == self._config.wire_format else Formats(upload, download)
 
     def take_merged(self, round_id: RoundId) -> OpenRound | None:
         """Remove and return the round with this id, or return ``None`` if it is not being merged."""
