@@ -20,8 +20,8 @@ nav:
   - Overview: README.md
   - Tutorials: [quickstart.md, from-ddp.md, post-training.md, pretraining.md]
   - Guides to scripts and data: [trainer.md, accelerate.md, data.md, bad-data.md]
-  - Guides to deployment: [launch.md, plan.md, network.md]
-  - Guides to running a job: [monitoring.md, recovery.md, operations.md, tuning.md, performance.md, troubleshooting.md, testing.md]
+  - Guides to deployment: [launch.md, network.md]
+  - Guides to running a job: [monitoring.md, recovery.md, operations.md, tuning.md, troubleshooting.md, testing.md]
   - Concepts: [architecture.md, algorithm.md, extending.md, differences.md]
   - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md, support.md, quality.md, benchmarks.md]
   - Upgrade or contribute: [CHANGELOG.md, CONTRIBUTING.md]

@@ -136,7 +136,7 @@ def test_quoted_messages_exist_in_source():
         "limited by the network",
         "so the run gains less from its machines than it could",
         "transfers take too long",
-        "Merges will be less frequent. Use --wire-format int4 to send less.",
+        "That is too slow to help this run",
         "of the trained examples were also trained by another learner",
         "read only by learner",
         "because learners overlap",
