@@ -135,7 +135,7 @@ def test_sentence_transformer_token_count_and_export(tmp_path, monkeypatch, kind
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize("part", ["feature_extractor", "tokenizer", "separate extractor"])
+@pytest.mark.parametrize("part", ["feature_extractor", "separate extractor"])
 def test_whole_processor_is_exported_if_trainer_has_one_part(tmp_path, part):
     processor = transformers.WhisperProcessor(transformers.WhisperFeatureExtractor(feature_size=40), make_tokenizer())
     given = getattr(processor, part, transformers.WhisperFeatureExtractor(feature_size=40))

@@ -25,17 +25,17 @@ def find_preprocessors(model: nn.Module, given: Any = None) -> list[Any]:
     At most one object of each type is returned. As in ``Trainer.save_model``, the data collator's tokenizer is
     preferred, followed by an object with the same ``name_or_path`` as the model. Ambiguous types are skipped.
 
-    The script's ``processing_class`` is ``given``. Speech and vision recipes often pass one part of their processor,
-    such as the feature extractor. The other parts are then found, and ``given`` is last, so that its files prevail.
+    The script's ``processing_class`` is ``given``. Speech and vision recipes often pass only the feature extractor or
+    image processor. The rest of their processor is then found, and ``given`` is last, so that its files prevail.
     """
-    if given is not None and (isinstance(given, ProcessorMixin) or not isinstance(given, _KINDS)):
+    if given is not None and not isinstance(given, FeatureExtractionMixin | ImageProcessingMixin):
         return [given] if hasattr(given, "save_pretrained") else []
     variables = [value for frame, _ in traceback.walk_stack(sys._getframe(1)) for value in _variables(frame)]
     if given is not None:
         processors = _instances(variables, ProcessorMixin)
         owners = [one for one in processors if any(part is given for part in vars(one).values())]
-        if owners or isinstance(given, PreTrainedTokenizerBase):
-            return [*owners[:1], given]
+        if owners:
+            return [owners[0], given]
         variables += [getattr(processor, "tokenizer", None) for processor in processors]
     collators = [trainer.data_collator for trainer in _instances(variables, Trainer)[:1]]
     collators = collators or [loader.collate_fn for loader in _instances(variables, DataLoader)]
