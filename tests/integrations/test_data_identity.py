@@ -136,6 +136,6 @@ def test_run_with_the_file_keys_of_release_0_5_continues(run, tmp_path, monkeypa
     second = run(may_extend=True)
     second.train(after := learner(second, 0, stream, max_steps=16))
     num_read = len(reads(before, after))
-    assert num_read == reads(before, after).total() >= 64
+    assert num_read == reads(before, after).total() > len(reads(before)) > 0
     assert coverage(second) == [(num_read, 0, None)]
     assert not second.lines("warning")
