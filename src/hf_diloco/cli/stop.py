@@ -74,6 +74,7 @@ def _report_learners(before: Status, after: Status) -> bool:
     """Name the learners that did not stop in good order. Return whether all connected ones were merged completely."""
     lost_before = {row.learner_id: row.tokens_lost for row in before.learners}
     connected = {row.learner_id for row in before.learners if row.is_connected}
+    absent = {row.learner_id for row in before.learners if row.state == "absent" and before.state not in OVER}
     is_complete = True
     for row in after.learners:
         num_tokens = row.tokens_trained - row.tokens_merged - lost_before.get(row.learner_id, 0)
@@ -83,4 +84,6 @@ def _report_learners(before: Status, after: Status) -> bool:
                 "stop it with Ctrl-C or SIGTERM, and resume it from the checkpoint that it saves."
             )
             is_complete = is_complete and row.learner_id not in connected
+        elif row.learner_id in absent:
+            typer.echo(f"Learner {row.learner_id} was disconnected. Check that it is not still training.")
     return is_complete
