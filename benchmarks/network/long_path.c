@@ -3,7 +3,7 @@
 //   long_path DEVICE NETNS UP_BITS_PER_SECOND DOWN_BITS_PER_SECOND ONE_WAY_MICROSECONDS LOSS_FRACTION
 //
 // Connects the tun device DEVICE in this namespace with "far" in NETNS, until standard input ends. Each direction
-// queues at most 100 ms of traffic, or 256 kB if that is more, and drops the rest. It also drops packets at random.
+// queues 100 ms of traffic or 256 kB, whichever is more, but at most 1 s. It drops the rest, and random packets.
 // "Up" is the direction from NETNS to this namespace.
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -59,6 +59,7 @@ static void *forward(void *argument) {
       if (random() < loss_fraction * RAND_MAX) continue;
       time = now();
       uint64_t queued_ns = free_at > time ? free_at - time : 0;
+      if (queued_ns > SECOND) continue;
       if (queued_ns > MAX_QUEUE_NS && queued_ns * (bits_per_second / 8) / SECOND > MIN_QUEUE_BYTES) continue;
       free_at = time + queued_ns + packet->size * 8 * SECOND / bits_per_second;
       packet->due = free_at + delay_ns;
