@@ -53,10 +53,12 @@ def emulated_path(link: Link | None, directory: Path, index: int = 0) -> Iterato
             forwarder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             forwarder.stdout.readline()
         ends = (["ip"], near, f"10.91.{index}.1"), (["ip", "-n", namespace], "far", far_address(index))
+        # Jumbo frames save CPU time, but a few of them would fill the queue of a very slow link.
+        mtu = "1500" if link and (link.upload_mbps or link.mbps) < 5 else "9000"
         for ip, device, address in ends:
             _run(*ip, "link", "set", "lo", "up")
             _run(*ip, "address", "add", f"{address}/24", "dev", device)
-            _run(*ip, "link", "set", device, "mtu", "9000", "txqueuelen", "5000", "up")
+            _run(*ip, "link", "set", device, "mtu", mtu, "txqueuelen", "5000", "up")
             if link and link.congestion_control:
                 _run(*ip, "route", "replace", f"10.91.{index}.0/24", "dev", device, "congctl", link.congestion_control)
         _run("ip", "-n", namespace, "route", "add", "10.91.0.0/16", "via", f"10.91.{index}.1")

@@ -74,8 +74,8 @@ def report(run: RunDirectory, waits: dict[int, float]) -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
-    parser.add_argument("--steps", type=int, default=500)
-    parser.add_argument("--step-seconds", type=float, default=1.0)
+    parser.add_argument("--steps", type=int, default=600)
+    parser.add_argument("--step-seconds", type=float, default=0.5)
     parser.add_argument("--upload-steps", type=float, default=220, help="of the slow learner, for the model in bf16")
     parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -94,7 +94,7 @@ class _FinishedRun:
         """Check that a run by tokens ends within one merge interval of its length, unless a fault prevents that."""
         run, merged = self._run, self._status.tokens.merged
         budget = run.options["total_tokens"]
-        interval = run.options["sync_every"] * len(run.learners) * BATCH_SIZE
+        interval = self._status.sync_every * len(run.learners) * BATCH_SIZE
         if set(run.faults) <= {"join", "stop_run"} and run.options["on_arrival"] == "carry":
             expect(abs(merged - budget) <= interval, f"budget: {merged} of {budget} tokens")
         elif merged < 0.95 * budget and "Trained on" in self._summary:
