@@ -34,8 +34,8 @@ from hf_diloco.errors import (
 from hf_diloco.learner import joining
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.preemption import Preemption
+from hf_diloco.legacy.links import RpcSyncerLinks
 from hf_diloco.links.base import LinkUp
-from hf_diloco.links.syncer_end import RpcSyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.storage.run_directory import RunDirectory
