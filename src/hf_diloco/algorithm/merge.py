@@ -42,7 +42,7 @@ class MergeAccumulator:
 
     Args:
         fragment: The fragment that the updates belong to.
-        merge: The merge rule. "auto" and "orthogonal" accumulate like "rda" and differ in the outer step.
+        merge: The merge rule. "balanced", "orthogonal" and "auto" differ from "rda" only in the outer step.
         buffer: An fp32 buffer for the sum, at least as long as the fragment. By default, one is allocated.
 
     Raises:

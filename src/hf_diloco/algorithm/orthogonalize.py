@@ -1,4 +1,4 @@
-"""Orthogonalization of merged updates, which equalizes the singular values of each matrix and preserves its norm.
+"""Orthogonalization of merged updates, which equalizes the singular values of each matrix.
 
 An AdamW update is dominated by a few directions. Averaging over learners reduces the noise in the weaker directions,
 so they can be amplified. Each matrix is split along its shorter side into blocks Y = U S Vᵀ of at most 32 rows, and
@@ -7,7 +7,8 @@ so they can be amplified. Each matrix is split along its shorter side into block
 
 where U and S come from the eigendecomposition of the small matrix Y Yᵀ. In S', the singular values above the noise
 floor are equal and those below it are unchanged, so an update keeps its rank and rounding noise is never amplified. The
-cost per parameter does not depend on the width of the layer.
+cost per parameter does not depend on the width of the layer. The norm is preserved, unless a lower limit on S' / S
+keeps the dominant directions longer.
 """
 
 from __future__ import annotations
@@ -39,8 +40,7 @@ def is_classifier(parameter_names: Iterable[str]) -> bool:
 def is_orthogonalized(merge: str, parameter_names: Iterable[str], outer_boost: float = 0.0) -> bool:
     """Return whether a merge rule orthogonalizes the updates of a model with these trainable parameters.
 
-    A classifier learns along a few dominant directions, which orthogonalization shortens. `auto` therefore applies it
-    to a classifier only if a boost makes up for that (see docs/quality.md).
+    Only `auto`, the rule of runs that releases up to 0.5 started, depends on the names.
     """
     if merge == "auto":
         return outer_boost > 0 or not is_classifier(parameter_names)

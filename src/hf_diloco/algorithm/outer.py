@@ -12,9 +12,11 @@ working learners M, and is zero for a single learner:
 
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
-With the `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), which keeps its norm.
-`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M). With the `auto` rule and M > 1, a classifier gets the limit of
-that factor, 1 + boost. Each step is also multiplied by a `scale` from shares.py.
+`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M), and each step is also multiplied by a `scale` from shares.py.
+With the `balanced` or `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py). `balanced`
+adapts that, the boost and the default momentum to each update (see balance.py).
+
+Runs of releases up to 0.5 have the rule `auto`, which is `orthogonal` with a factor of 1 + boost for a classifier.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hf_diloco.algorithm.balance import Balance, measure_balance
 from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.algorithm.orthogonalize import is_classifier, is_orthogonalized, orthogonalize_
@@ -86,7 +89,7 @@ class OuterOptimizer:
     ) -> OuterOptimizer:
         """Create the optimizer for a fragment's flat parameters, which are stored under the name "value".
 
-        With the `orthogonal` merge rule, a step overwrites the pseudogradient instead of allocating memory.
+        A step that orthogonalizes overwrites the pseudogradient instead of allocating memory.
         """
         optimizer = cls({"value": value}, lr=config.outer_lr, momentum=config.outer_momentum)
         optimizer.upload_format = config.wire_format
@@ -113,7 +116,7 @@ class OuterOptimizer:
         """Run :meth:`step` incrementally, yielding each updated chunk. The caller must exhaust the iterator."""
         self._check(pseudogradients, "pseudogradient")
         for name in self._values:
-            step = self.begin_step(name, num_learners, scale)
+            step = self.begin_step(name, num_learners, scale, pseudogradients[name])
             pseudogradient = pseudogradients[name]
             if self._orthogonalize and step.orthogonalizes:
                 self._orthogonalize(pseudogradient, wire_format=self.upload_format, min_gain=step.min_gain)
@@ -132,12 +135,18 @@ class OuterOptimizer:
                     moving.sub_(delta, alpha=lr)
                 yield moving.sub_(mean, alpha=lr * step.momentum if self._nesterov else lr)
 
-    def begin_step(self, name: str, num_learners: int, scale: float = 1.0) -> OuterStep:
-        """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step."""
+    def begin_step(self, name: str, num_learners: int, scale: float = 1.0, delta: Tensor | None = None) -> OuterStep:
+        """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step.
+
+        The `balanced` rule adapts them to the merged pseudogradient ``delta``.
+        """
         value = self._values[name]
+        balance = Balance()
+        if self._is_balanced and num_learners > 1 and delta is not None:
+            balance = measure_balance(delta, value, self._buffers.get(name))
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
-        boost = 1 + self._boost * boost_share
+        boost = 1 + self._boost * boost_share * balance.boost_factor
         is_first = name not in self._buffers
         if not momentum:
             self._buffers.pop(name, None)
@@ -148,10 +157,10 @@ class OuterOptimizer:
             buffer=self._buffers.get(name),
             is_first=is_first,
             lr=self._lr * boost * scale,
-            momentum=momentum,
+            momentum=momentum * balance.momentum_factor if self._momentum is None else momentum,
             keeps_length=self._momentum is None,
             orthogonalizes=self._orthogonalize is not None and num_learners > 1,
-            min_gain=1 / boost if self._is_balanced else 0.0,
+            min_gain=balance.kept_length / boost,
         )
 
     def state_dict(self) -> dict[str, Tensor]:

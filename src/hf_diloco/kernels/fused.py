@@ -196,7 +196,7 @@ class FusedArithmetic(Arithmetic):
             return super().step_and_publish(fragment, outer, merged, num_learners, published, wire_format, scale)
         size = fragment.num_parameters
         delta = _Operand(merged, size)
-        step = outer.begin_step("value", num_learners, scale)
+        step = outer.begin_step("value", num_learners, scale, merged)
         if step.orthogonalizes:
             self.orthogonalize_(merged, fragment, outer.upload_format, step.min_gain)
         buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)

@@ -1,0 +1,70 @@
+"""Adapts the outer step of the `balanced` merge rule to the size and the persistence of the merged update Δ.
+
+The boost and the outer momentum extrapolate Δ, and orthogonalization shortens its dominant directions. Which of these
+helps depends on the update:
+
+    Update               Typical of                 Extrapolated   Dominant directions
+    small                post-training              yes            keep their length
+    large, persistent    high rates, early steps    less           keep their persistent part
+    large, fluctuating   pre-training               yes            are shortened
+
+Over a small update the loss is nearly linear, so any direction that is shortened is lost progress. A large update that
+continues the previous ones is already carried on by the inner momentum, and overshoots if it is extrapolated too. In a
+large update that does not, the dominant directions oscillate and the progress is in the weak ones.
+
+The cases are interpolated. After changing a constant, run benchmarks/quality/quality.py. Stored runs replay only with
+the constants that they were trained with, so new ones need a new name for the rule.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+_SMALL_SIZE = 0.01  # ‖Δ‖ / ‖Θ‖
+_LARGE_SIZE = 0.03
+_PERSISTENT_COSINE = 0.25  # between Δ and the outer momentum
+_NUM_SAMPLES = 8192  # estimates the cosine of a dense update to about 0.01, without a pass over the fragment
+
+
+class Balance(NamedTuple):
+    """The coefficients of an outer step, each between 0 and 1. The defaults are those of the other merge rules."""
+
+    boost_factor: float = 1.0
+    momentum_factor: float = 1.0  # an explicit momentum is left as it is
+    kept_length: float = 0.0  # the share of its length that every direction has at least, after the boost
+
+
+def measure_balance(delta: Tensor, value: Tensor, momentum: Tensor | None) -> Balance:
+    """Return the coefficients for a merged update, given the global value and the momentum buffer, if there is one."""
+    update = _sample(delta)
+    size = _norm(update) / _norm(_sample(value))
+    largeness = _ramp(size, _SMALL_SIZE, _LARGE_SIZE)
+    cosine = 0.0
+    if momentum is not None:
+        previous = _sample(momentum)
+        cosine = float((update * previous).sum()) / (_norm(update) * _norm(previous))
+    damping = largeness * _ramp(cosine, 0.0, _PERSISTENT_COSINE)
+    return Balance(
+        boost_factor=1 - damping,
+        momentum_factor=1 - damping / 2,
+        kept_length=1 - largeness * (1 - max(cosine, 0.0)),
+    )
+
+
+def _sample(tensor: Tensor) -> NDArray[np.float64]:
+    stride = (tensor.numel() // _NUM_SAMPLES) | 1  # an even one would keep hitting the same few columns of a matrix
+    return tensor.view(-1)[::stride].numpy(force=True).astype(np.float64)
+
+
+def _norm(values: NDArray[np.float64]) -> float:
+    """Return a norm that is never zero. It avoids BLAS, whose rounding depends on the number of threads."""
+    return max(math.sqrt(np.square(values).sum()), 1e-100)
+
+
+def _ramp(value: float, start: float, end: float) -> float:
+    return min(max((value - start) / (end - start), 0.0), 1.0)

@@ -1,0 +1,53 @@
+"""Tests for the outer step of the default merge rule."""
+
+import pytest
+import torch
+
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.balance import measure_balance
+from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.kernels.fused import FusedArithmetic
+from hf_diloco.kernels.pool import Pool
+
+pytestmark = pytest.mark.fast
+
+SINGULAR_VALUES = torch.tensor([10.0] + [1.0] * 31)
+LEVEL = float(SINGULAR_VALUES.square().mean().sqrt())  # of all of them after orthogonalization
+
+
+@pytest.mark.parametrize("arithmetic", [Arithmetic(), FusedArithmetic(Pool(1))], ids=lambda one: one.name)
+@pytest.mark.parametrize("name", ["layer.weight", "classifier.weight"])
+@pytest.mark.parametrize(
+    ("num_learners", "weight", "cosine", "dominant", "weak"),
+    [
+        pytest.param(4, 100.0, 1, 10, 1.5 * LEVEL, id="small and persistent"),
+        pytest.param(4, 100.0, -1, 10, 1.5 * LEVEL, id="small and fluctuating"),
+        pytest.param(4, 1.0, 1, 10, LEVEL, id="large and persistent"),
+        pytest.param(4, 1.0, -1, 1.5 * LEVEL, 1.5 * LEVEL, id="large and fluctuating"),
+        pytest.param(1, 1.0, -1, 10, 1, id="one learner"),
+    ],
+)
+def test_singular_values_of_the_step(arithmetic, name, num_learners, weight, cosine, dominant, weak):
+    layout = FragmentLayout.build({name: (32, 32)}, 1)
+    (fragment,) = layout.fragments
+    value, update = torch.full((1024,), weight), SINGULAR_VALUES.diag().flatten()
+    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
+    optimizer.load_state_dict({"value": 1e-6 * cosine * update})  # too short to change the direction
+    arithmetic.step_and_publish(fragment, optimizer, update, num_learners, value.clone(), "bf16")
+    expected = torch.tensor([dominant] + [weak] * 31).float().diag()
+    torch.testing.assert_close(weight - value.view(32, 32), expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
+def test_cases_are_interpolated_from_a_sample_at_any_scale(scale):
+    value, momentum, noise = scale * torch.randn(3, 200_000, generator=torch.Generator().manual_seed(0))
+    update = 0.02 * (0.1 * momentum + 0.995 * noise)  # half large, with a cosine of 0.1
+    assert measure_balance(update, value, momentum) == pytest.approx((0.8, 0.9, 0.55), abs=0.06)
+
+
+def test_zeros_give_finite_coefficients():
+    zeros = torch.zeros(5)
+    assert measure_balance(zeros, torch.ones(5), zeros) == (1, 1, 1)
+    assert measure_balance(zeros, zeros, zeros) == measure_balance(torch.ones(5), zeros, None) == (1, 1, 0)
