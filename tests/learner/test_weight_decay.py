@@ -1,11 +1,16 @@
 """Tests for the scaling of a learner's weight decay."""
 
+import json
+from types import SimpleNamespace
+
 import pytest
 import torch
 from whole.in_process_world import World, make_model, parameters
 
-from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
+from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, config_to_dict, predates_0_6
 from hf_diloco.learner.weight_decay import scale_weight_decay
+from hf_diloco.storage import events
+from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 
@@ -32,6 +37,44 @@ def test_only_decoupled_decay_is_scaled_and_only_during_steps(kind, used):
 def test_factor_follows_the_number_of_learners_and_is_stored(settings, factor):
     config = SyncerConfig(**{"expected_learners": 4, **settings})
     assert config.weight_decay_factor == config_from_dict(config_to_dict(config)).weight_decay_factor == factor
+
+
+def deepspeed_adam(weights, *, adam_w_mode):
+    """Return an optimizer with the attributes of FusedAdam, which needs CUDA."""
+    optimizer = torch.optim.Optimizer(weights, {"betas": (0.9, 0.99), "weight_decay": 0.1})
+    optimizer.adam_w_mode = adam_w_mode
+    return optimizer
+
+
+@pytest.mark.parametrize(
+    ("build", "used", "used_by_0_5"),
+    [
+        (lambda weights: torch.optim.Muon(weights, weight_decay=0.1), 0.05, 0.1),
+        (lambda weights: torch.optim.Optimizer(weights, {"use_muon": True, "weight_decay": 0.1}), 0.05, 0.1),
+        (lambda weights: deepspeed_adam(weights, adam_w_mode=1), 0.05, 0.05),
+        (lambda weights: deepspeed_adam(weights, adam_w_mode=0), 0.1, 0.05),
+    ],
+)
+@pytest.mark.parametrize("legacy", [False, True])
+def test_wrapped_muon_is_scaled_and_an_l2_penalty_is_not(build, used, used_by_0_5, legacy):
+    inner = build([torch.ones(2, 2)])
+    groups = inner.param_groups
+    wrapper = SimpleNamespace(optimizer=inner, param_groups=groups, step=lambda: groups[0]["weight_decay"])
+    scale_weight_decay(wrapper, 0.5, legacy=legacy)
+    assert wrapper.step() == (used_by_0_5 if legacy else used)
+
+
+@pytest.mark.parametrize("resumed_with", [{}, {"merge": "auto"}, {"outer_lr": 0.5}])
+@pytest.mark.parametrize("is_old", [False, True])
+def test_resumed_run_keeps_its_choice_of_optimizers(tmp_path, is_old, resumed_with):
+    stored = config_to_dict(SyncerConfig(weight_decay_exponent=1))
+    if is_old:
+        del stored[NOT_GIVEN], stored["outer_optimizer"]
+    directory = RunDirectory(tmp_path)
+    directory.config.write_text(json.dumps(stored))
+    started = events.to_line(events.Values(learner_id=0, digests=[]))
+    directory.tape.write_text(json.dumps({"at": 0.0, **started}) + "\n")
+    assert predates_0_6(config_from_dict(directory.settings_of_run(resumed_with))) == is_old
 
 
 def test_run_of_an_earlier_release_keeps_its_decay():

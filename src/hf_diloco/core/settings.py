@@ -130,7 +130,7 @@ class SyncerConfig:
     merge: str = _setting(
         _DefaultText("balanced"),
         "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
-        "balanced (orthogonal, but dominant directions keep their length), rda-per-tensor (as in the paper), "
+        "balanced (orthogonal, adapted to the size and persistence of each update), rda-per-tensor (as in the paper), "
         "average, or your own as module:function. If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
@@ -150,8 +150,8 @@ class SyncerConfig:
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
-        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). If outer_lr or "
-        "outer_momentum is given, the default is 0.",
+        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The balanced merge "
+        "rule lowers it for large updates. If outer_lr or outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"),
@@ -226,9 +226,9 @@ class SyncerConfig:
     )
     weight_decay_exponent: float = _setting(
         _DefaultRate(0.5),
-        "Divide the weight decay of AdamW by the number of working learners, or by expected_learners if that is given, "
-        "to this power. With 0.5, it regularizes about as much as in data-parallel training on the combined batch. "
-        "If outer_lr or outer_momentum is given, the default is 0.",
+        "Divide the weight decay of AdamW or Muon by the number of working learners, or by expected_learners if that "
+        "is given, to this power. With 0.5, it regularizes about as much as in data-parallel training on the combined "
+        "batch. If outer_lr or outer_momentum is given, the default is 0.",
     )
     total_tokens: int | None = _setting(
         None,
@@ -413,6 +413,11 @@ def filled_settings(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings that a default, the preset or another setting supplied. Constant defaults are left out."""
     origin: _Origin = vars(config)["_origin"]
     return origin.filled
+
+
+def predates_0_6(config: SyncerConfig) -> bool:
+    """Return whether an earlier release started a run. Its settings all count as given, unless a resume reset them."""
+    return filled_settings(config).keys() <= set(MAY_CHANGE)
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:

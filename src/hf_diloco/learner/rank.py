@@ -241,7 +241,7 @@ class Rank(ABC):
             if is_first and self._welcome.legacy_digest:
                 self._check_legacy_digest(self._welcome.legacy_digest)
             if is_first:
-                self._scaling.begin(self._welcome.weight_decay_factor)
+                self._scaling.begin(self._welcome.weight_decay_factor, legacy_decay=self._welcome.legacy_decay)
             self.clock.total_steps = self._welcome.total_steps
             self._ranks.expect(
                 [fragment.num_parameters for fragment in self._fragments],

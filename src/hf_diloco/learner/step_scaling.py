@@ -30,14 +30,14 @@ class StepScaling:
         self._optimizer = optimizer
         self._hooks = ExitStack()
 
-    def begin(self, decay_factor: float) -> None:
+    def begin(self, decay_factor: float, *, legacy_decay: bool = False) -> None:
         """Start scaling the optimizer's steps, with the decay factor that applies until the first schedule."""
         self.schedule = Schedule(decay_factor=decay_factor)
         optimizer = self._optimizer
         if not hasattr(optimizer, "param_groups"):
             return
         self._hooks.callback(restore_rates, optimizer)  # the last step may have raised an exception
-        self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor))
+        self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
         self._hooks.callback(around_steps(optimizer, before=self._scale_rates, after=lambda: restore_rates(optimizer)))
 
     def end(self) -> None:

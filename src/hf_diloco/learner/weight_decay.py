@@ -2,7 +2,7 @@
 
 AdamW divides the gradient by its root mean square, which is mostly noise. On 1/M of the combined batch that noise is
 √M times larger, so the gradient pulls √M times less against the same decay. No outer step can restore the balance,
-because it lengthens both alike.
+because it lengthens both alike. The same holds for Muon, which normalizes the singular values of the gradient.
 """
 
 from __future__ import annotations
@@ -13,12 +13,16 @@ from typing import Any
 from hf_diloco.learner.warm_up import around_steps
 
 
-def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> Callable[[], None]:
-    """Multiply the decoupled weight decay of an Adam-like optimizer, and return a function that ends the scaling.
+def scale_weight_decay(
+    optimizer: Any, factor: float | Callable[[], float], *, legacy: bool = False
+) -> Callable[[], None]:
+    """Multiply the decoupled weight decay of an Adam or Muon optimizer, and return a function that ends the scaling.
 
     The decay is only scaled inside ``optimizer.step``, so checkpoints and loggers still see the script's value.
-    A ``factor`` that is a function is called at each step.
+    A ``factor`` that is a function is called at each step. ``legacy`` selects the parameter groups as release 0.5
+    did, so that its runs resume and replay unchanged.
     """
+    groups_of = _legacy_groups if legacy else _decoupled_groups
     scaled: list[tuple[dict[str, Any], float]] = []
 
     def restore() -> None:
@@ -28,11 +32,11 @@ def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> C
 
     def scale() -> None:
         restore()  # the previous step may have raised an exception
-        for group in filter(_has_decoupled_decay, optimizer.param_groups):
+        for group in groups_of(optimizer):
             scaled.append((group, group["weight_decay"]))
             group["weight_decay"] = group["weight_decay"] * (factor() if callable(factor) else factor)
 
-    if factor == 1 or not is_decay_scalable(optimizer):
+    if factor == 1 or not groups_of(optimizer):
         return restore
     remove_hooks = around_steps(optimizer, before=scale, after=restore)
 
@@ -45,9 +49,27 @@ def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> C
 
 def is_decay_scalable(optimizer: Any) -> bool:
     """Return whether :func:`scale_weight_decay` has an effect on an optimizer."""
-    return any(map(_has_decoupled_decay, getattr(optimizer, "param_groups", ())))
+    return bool(_decoupled_groups(optimizer))
 
 
-def _has_decoupled_decay(group: dict[str, Any]) -> bool:
-    # SGD does not normalize the gradient, and an L2 penalty is normalized with it.
-    return bool(group.get("weight_decay") and "betas" in group and group.get("decoupled_weight_decay", True))
+def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
+    """Return the groups to scale. SGD does not normalize the gradient, and an L2 penalty is normalized with it."""
+    inner = optimizer
+    while getattr(inner, "optimizer", None) is not None:  # the wrappers of Accelerate and ZeRO
+        inner = inner.optimizer
+    is_muon = "muon" in type(inner).__name__.lower()  # its implementations share no base class or option
+    is_adamw = getattr(inner, "adam_w_mode", True)  # DeepSpeed keeps this option outside the groups
+
+    def is_decoupled(group: dict[str, Any]) -> bool:
+        return bool(group.get("use_muon") or (is_adamw if "betas" in group else is_muon))
+
+    return list(filter(is_decoupled, _decaying_groups(optimizer)))
+
+
+def _legacy_groups(optimizer: Any) -> list[dict[str, Any]]:
+    return [group for group in _decaying_groups(optimizer) if "betas" in group]
+
+
+def _decaying_groups(optimizer: Any) -> list[dict[str, Any]]:
+    groups = getattr(optimizer, "param_groups", ())
+    return [group for group in groups if group.get("weight_decay") and group.get("decoupled_weight_decay", True)]

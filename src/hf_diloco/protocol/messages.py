@@ -326,6 +326,7 @@ class Welcome(Stamped):
     run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
     ancestry: Ancestry = field(default_factory=Ancestry)
     weight_decay_factor: float = 1.0  # until the first `SetSchedule`; see learner/weight_decay.py
+    legacy_decay: bool = False  # scale the decay of the same optimizers as release 0.5
     total_tokens: int | None = None  # if set, `Schedule.progress` ends training instead of `total_steps`
     probe_bytes: int = 0  # the size of each `Probe` that the learner should send
 
