@@ -43,6 +43,7 @@ FIXED: dict[int, list[dict[str, Any]]] = {
     1000: [{"wire_format": "int2", "sync_every": 148}, {"wire_format": "int4", "sync_every": 272}],
 }
 MIXES = [(10, 10, 260, 260), (10, 10, 1000, 1000), (10, 10, 60, 60), (260, 260, 1000, 1000)]
+ROWS = [*((link,) * 4 for link in FIXED), *MIXES]
 
 
 def train_data_parallel(task_name: str, num_machines: int, seed: int) -> dict[str, float]:
@@ -153,7 +154,7 @@ def main() -> None:
     results = Results(arguments.results, arguments.task, arguments.download_factor)
     print("| Upload in steps | Loss | Worth | Tokens merged | Compared with | Change in loss |")
     print("|---|--:|--:|--:|---|--:|")
-    for links in arguments.links or [*([link] * 4 for link in FIXED), *MIXES]:
+    for links in arguments.links or ROWS:
         print(row(results, links, arguments.seeds), flush=True)
 
 

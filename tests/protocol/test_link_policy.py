@@ -36,6 +36,7 @@ def test_meter_excludes_latency_clock_offset_and_queueing():
 
 
 def test_meter_ignores_a_stall_and_follows_a_change():
+    assert measured([(0, 60)]) is None
     assert measured([(0, 1), (2, 60), (3, 60)]) == 0
     assert measured([(0, 1), (2, 53), (3, 103)]) == 0.5
 

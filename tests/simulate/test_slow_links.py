@@ -95,6 +95,7 @@ def test_slow_learner_neither_delays_nor_shrinks_the_merges_of_the_others():
     assert statistics.median(update["steps"] for update in slow) <= 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("links", [[10, 10], [1, 1, 60], [1, 1, 260]])
 def test_link_that_slows_down_and_recovers_loses_no_tokens(links):
     run, who = Run(links, total_steps=800), len(links) - 1
@@ -109,6 +110,7 @@ def test_link_that_slows_down_and_recovers_loses_no_tokens(links):
     assert plans[2] != plans[1]
 
 
+@pytest.mark.long
 def test_late_joiner_catches_up_on_a_slow_link():
     run = Run([1, 1, 700], total_steps=900, expected_learners=2)
     run.cut(2, 30)

@@ -46,7 +46,7 @@ class LinkMeter:
     """Estimates the time per byte from stamped messages, which must be recorded in the order of their arrival.
 
     Attributes:
-        seconds_per_byte: The estimate, or ``None`` before the first sample.
+        seconds_per_byte: The estimate, or ``None`` before the probes or two samples have arrived.
     """
 
     def __init__(self) -> None:
@@ -96,7 +96,8 @@ class LinkMeter:
         self._probes.append(seconds / num_bytes if seconds > NOISE_SECONDS else 0.0)
         if len(self._probes) == NUM_PROBES:
             if self.seconds_per_byte is None:
-                self._add_sample(statistics.median(self._probes))
+                self.seconds_per_byte = statistics.median(self._probes)
+                self._samples.append(self.seconds_per_byte)
             self._probes = None
 
     def _add_transfer(self, seconds: float, num_bytes: int) -> None:
@@ -104,8 +105,6 @@ class LinkMeter:
         if len(self._transfers) >= self._transfers_per_sample:
             durations, sizes = zip(*self._transfers, strict=True)
             self._transfers.clear()
-            self._add_sample(sum(durations) / sum(sizes))
-
-    def _add_sample(self, seconds_per_byte: float) -> None:
-        self._samples.append(seconds_per_byte)
-        self.seconds_per_byte = statistics.median_low(self._samples)
+            self._samples.append(sum(durations) / sum(sizes))
+            if len(self._samples) > 1:
+                self.seconds_per_byte = statistics.median_low(self._samples)
