@@ -4,9 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from hf_diloco import SyncerConfig
 from hf_diloco.data.leases.epoch_progress import EpochProgress
+from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.integrations.shared.progress import RunProgress
-from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.data_records import DataSpec, StepData
+from hf_diloco.protocol.messages import DataReport
 
 pytestmark = pytest.mark.fast
 
@@ -32,3 +35,14 @@ def test_schedule_goes_back_only_after_a_large_loss(step, is_old_tape, expected)
     feed.schedule_step = step
     progress.update()
     assert progress.schedule_step == expected
+
+
+def test_discarded_steps_stop_counting_without_a_later_merge():
+    ledger = DataLedger(SyncerConfig(num_fragments=1))
+    ledger.join(0, "a", DataSpec("data", "random", 10, 1, num_epochs=1))
+    steps = tuple(StepData(number + 1, ((number, number + 1),)) for number in range(8))
+    ledger.record(0, DataReport(first_record=0, steps=steps))
+    ledger.merged(0, "a", 0, at_step=2, num_steps=2)
+    assert ledger.progress() == pytest.approx(0.8)
+    ledger.record(0, DataReport(first_record=8, settled_until=7))
+    assert ledger.progress() == pytest.approx(0.3)

@@ -30,6 +30,10 @@ DELETES_UNKNOWN_FILES = Edit(
 
 # By bug, the expected problem and the edits that bring the bug back.
 REVERTS = {
+    "learners keep their own learning rates": (
+        "schedule: the peak rates differ",
+        Edit("syncer/learners/admission.py", "return factor or 1.0", "return 1.0"),
+    ),
     "a restart after a rollback ends the run": (
         "early end:",
         Edit(

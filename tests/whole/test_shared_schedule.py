@@ -18,7 +18,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("min_quorum", [1, 2])
-def test_learner_whose_loop_ends_early_stops_nobody(tmp_path, min_quorum):
+def test_learner_whose_loop_ends_early_does_not_stop_the_others(tmp_path, min_quorum):
     world = World(tmp_path, expected_learners=2, min_quorum=min_quorum, sync_every=4, finish_wait_seconds=0.0)
     ended = threading.Event()
     wait_for_warning = partial(wait_until, lambda: world.tape("warning"), "the warning")

@@ -258,6 +258,7 @@ class DataReport:
     held: Spans | None = None  # leased positions not yet read; None if unchanged
     epoch_ends: tuple[int, ...] = ()  # set when the learner finds a new epoch end in a stream
     is_settled: bool = False  # no step is left to merge
+    settled_until: int = 0  # all inner steps up to this one are merged or discarded
 
 
 @dataclass(frozen=True, kw_only=True)

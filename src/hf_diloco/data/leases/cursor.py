@@ -263,6 +263,7 @@ class DataCursor:
             held=tuple(SpanSet.of([*self._allotted, *self._stock.spans])),
             epoch_ends=self._new_ends(),
             is_settled=wanted.is_waiting and is_settled and progress.counters.steps == self.num_steps,
+            settled_until=self._accounted_steps,
             global_step=progress.clock.global_step,
             wants_bookmark=2 * (self.num_steps - self._bookmark_step) >= sync_every,
             attempt=self._attempt if self.has_attempt else None,

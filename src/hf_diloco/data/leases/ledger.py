@@ -113,10 +113,13 @@ class DataLedger:
             taken.add(report.held)
             if data.trained.missing(reader.held.missing(previous)):  # a lease was lost in transit, or returned
                 self._taken.clear()
+        # Discarded steps free their data now, because a learner on a slow link may never have another merge.
+        settled_until = report.settled_until if self._config.on_arrival == "carry" else 0
         if report.is_settled and reader.unmerged:
-            last = reader.unmerged[-1].step
-            for index in range(self._config.num_fragments):
-                self._advance(reader, index, last, 0)
+            settled_until = reader.unmerged[-1].step
+        for index, merged_until in enumerate(reader.merged_until):
+            if settled_until > merged_until:
+                self._advance(reader, index, settled_until, 0)
         self._resolve(learner_id, reader)
 
     def merged(self, learner_id: int, incarnation: str, fragment_index: int, at_step: int, num_steps: int) -> None:

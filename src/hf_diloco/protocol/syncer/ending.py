@@ -49,7 +49,7 @@ class Ending:
         return actions
 
     def _check_finished(self, now: float) -> None:
-        """Begin to end the run if a learner has completed it. A learner whose loop ended earlier stops nobody."""
+        """Begin to end the run if a learner has completed it. After an earlier end, the others continue."""
         finished = [member for member in self._members.present if member.finished]
         needed = 1 - LENGTH_TOLERANCE if len(finished) == len(self._members.present) else 1
         for member in finished:

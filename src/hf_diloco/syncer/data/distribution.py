@@ -182,6 +182,7 @@ class Distribution:
                 held=None if message.held is None else tuple(reader.held),
                 epoch_ends=message.epoch_ends,
                 is_settled=message.is_settled,
+                settled_until=message.settled_until,
             )
             self._tape.record(events.Data(learner_id=learner_id, report=report))
         if lease is not None:
