@@ -137,7 +137,7 @@ class FileSupply:
         num_left = 0.0
         for base in unfinished:
             length = self._lengths.get(self._catalog.lease_of(self.ahead(base, base)).key, mean_length)
-            num_left += abs(length - self._num_discarded(base))  # the further beyond the mean, the longer it may go on
+            num_left += abs(length - self._num_discarded(base))  # the further beyond the mean, the longer it may last
         own_part = num_left / max(self._num_readers, 1)
         seconds = max(_NEGLIGIBLE_WAIT_SECONDS, _MAX_WAIT_SHARE * own_part * want.train_seconds)
         return seconds / want.preprocess_seconds

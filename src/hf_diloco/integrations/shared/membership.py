@@ -227,9 +227,12 @@ class Membership:
         """Return the next batch assigned to this learner, or None if training has ended."""
         if self.has_ended:
             return None
+        step = self.schedule_step
         batch = self.data.next_batch()
         if batch is None:
             self.shutdown.finish()
+        elif self.schedule_step != step:  # the run has advanced while this learner waited for data
+            self._schedule.follow(self.schedule_step)
         return batch
 
     @property
