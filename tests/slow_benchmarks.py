@@ -82,6 +82,16 @@ def test_shard_scaling_benchmark_runs(tmp_path):
         assert share == pytest.approx(1 / num_shards, rel=0.2)
 
 
+def test_trl_trainers_benchmark_runs(tmp_path):
+    output = run_benchmark("trl_trainers.py --methods sft --seeds 1", tmp_path, may_miss_target=True)
+    assert min(figures(output, "sft: learners #, plain #")) > 0.1
+
+
+def test_nanogpt_benchmark_runs(tmp_path):
+    (tmp_path / "text").write_text("abcdefgh" * 200)
+    assert figures(run_benchmark("nanogpt.py text --max-steps 30", tmp_path), "validation loss: #")[0] < 2
+
+
 def test_sorted_labels_benchmark_runs(tmp_path, hub_environment):
     (tmp_path / "reviews.csv").write_text("1,wonderful\n-1,terrible\n" * 700)
     command = "sorted_labels.py reviews.csv --num-seeds 1 --num-train 320"

@@ -11,29 +11,35 @@ from benchmark_runs import BENCHMARKS
 
 pytestmark = pytest.mark.fast
 
-NUM_STEPS, TOKENS_PER_STEP = 32, 32
+NUM_STEPS, TOKENS_PER_STEP = 32, 64
 
 
 @pytest.fixture
-def quality(monkeypatch):
+def tasks(monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS / "quality")
-    module = importlib.import_module("quality")
-    tiny = replace(
-        module.TASKS["llama-0.1m"], llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=1, num_held_out=16, files="a*.py"
-    )
-    monkeypatch.setitem(module.TASKS, "llama-0.1m", tiny)
+    module = importlib.import_module("quality_tasks")
+    for name, task in module.TASKS.items():
+        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="a*.py")
+        monkeypatch.setitem(module.TASKS, name, tiny)
     return module
 
 
-def train(quality, **changes):
-    return quality.train(replace(quality.SMALL, settings={"num_fragments": 1}, **changes), 4e-3, 0)
+@pytest.fixture
+def quality(tasks):
+    return importlib.import_module("quality")
+
+
+def train(quality, task="adamw", **options):
+    return importlib.import_module("quality_runs").train(quality.Setup(task, **options), 4e-3, 0)
 
 
 def test_docs_match_the_recorded_results(quality):
     tables = quality.tables(quality.Results(BENCHMARKS / "quality/quality_results.jsonl"))
     regimes = importlib.import_module("regimes")
     tables |= regimes.tables(quality.Results(regimes.RESULTS))
-    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", quality.PAGE.read_text("utf-8")))
+    shown = dict(
+        re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", (BENCHMARKS.parent / "docs/quality.md").read_text("utf-8"))
+    )
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
@@ -49,28 +55,72 @@ def test_part_time_learners_train_at_most_half_of_the_time(quality):
     assert 1.25 * NUM_STEPS <= num_steps <= 1.5 * NUM_STEPS
 
 
-def test_small_llama_trains_like_pytorch(quality):
-    tasks = importlib.import_module("quality_tasks")
-    task = replace(tasks.TASKS["llama-0.1m"], batch_size=2, num_steps=10, weight_decay=0.1)
-    ours, reference = (
-        tasks.Learner(task, tasks.batches(task, 0, [0], 1), seed=0, lr=4e-3, muon=None) for _ in range(2)
-    )
-    reference._llama = None
-    for learner in (ours, reference):
-        learner.train_alone()
-    torch.testing.assert_close(ours.weights, reference.weights, rtol=0, atol=1e-4)
-    assert ours.held_out_loss() == pytest.approx(tasks.evaluate(task, reference.model)[0], rel=1e-4)
+@pytest.mark.parametrize("name", ["adamw", "experts"])
+def test_c_implementation_trains_like_transformers(tasks, name):
+    task = replace(tasks.TASKS[name], num_steps=10)
+    ours = tasks.Learner(task, tasks.batches(task, 0, [0], 1), seed=0, lr=4e-3)
+    model = tasks.build_model(task, 0)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3, weight_decay=task.weight_decay)
+
+    def loss(inputs, targets):
+        return torch.nn.functional.cross_entropy(model(inputs).logits.mT, targets)
+
+    for batch in tasks.batches(task, 0, [0], 1):
+        ours.end_step()
+        loss(*batch).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.testing.assert_close(ours.weights, dict(model.named_parameters()), rtol=0, atol=1e-4)
+    assert ours.held_out_loss() == pytest.approx(loss(*tasks.held_out(task)).item(), rel=1e-4)
 
 
-def test_regimes_benchmark_measures_an_absence_and_resumes(quality, monkeypatch, tmp_path):
+def test_c_implementation_differentiates_any_loss(tasks):
+    task = tasks.TASKS["adamw"]
+    inputs, _ = next(tasks.batches(task, 0, [0], 1))
+    ours, model = tasks.SmallLlama(tasks.build_model(task, 0)), tasks.build_model(task, 0)
+    ours.backward(inputs, lambda logits: logits[:, 5:9, -1].square().mean())
+    model(inputs).logits[:, -1, 5:9].square().mean().backward()
+    torch.testing.assert_close(ours.flat.grad, torch.cat([weight.grad.flatten() for weight in model.parameters()]))
+
+
+def test_muon_matches_pytorch(tasks):
+    ours, expected = torch.ones(2, 24, 8)
+    muon = tasks.Float32Muon([ours], weight_decay=0.1)
+    muon.param_groups[0]["lr"] = 0.1
+    reference = torch.optim.Muon([expected], lr=0.1, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
+    for gradient in torch.randn(3, 24, 8, generator=torch.Generator().manual_seed(0)):
+        ours.grad = expected.grad = gradient
+        muon.step()
+        reference.step()
+    torch.testing.assert_close(ours, expected, rtol=0, atol=5e-3)  # PyTorch computes in bf16
+
+
+@pytest.mark.parametrize("task", ["sft", "lora", "dpo", "grpo", "reward"])
+def test_one_learner_post_trains_like_the_baseline(quality, task):
+    plain = train(quality, task, num_learners=1, data_parallel=True)
+    ours = train(quality, task, num_learners=1, settings={"wire_format": "fp32"})
+    assert plain.score != plain.initial_score
+    assert (ours.score, ours.forgetting) == pytest.approx((plain.score, plain.forgetting), abs=1e-3)
+
+
+@pytest.mark.parametrize(("progress", "expected"), [(0.5, 0.5), (1.5, 2.5), (3, 6)])
+def test_forgetting_is_compared_at_the_same_progress(quality, progress, expected):
+    def runs(progress, forgetting):
+        return [quality.Result("", 0, 0, 0, 0, 0, initial_score=5, score=5 - progress, forgetting=forgetting)]
+
+    assert quality.relative_forgetting(runs(progress, 2 * expected), [runs(1, 1), runs(2, 4)]) == pytest.approx(2)
+
+
+def test_regimes_benchmark_measures_an_absence_and_resumes(tasks, quality, monkeypatch, tmp_path):
     regimes = importlib.import_module("regimes")
-    monkeypatch.setitem(quality.TASKS, "medium", replace(quality.TASKS["llama-0.1m"], num_steps=100))
+    monkeypatch.setitem(tasks.TASKS, "medium", replace(tasks.TASKS["medium"], num_steps=100))
     monkeypatch.setattr("quality_runs._ABSENCE_BEGINS_SECONDS", 4)
     path = tmp_path / "results.jsonl"
     for _ in range(2):
         regimes.run_missing(quality.Results(path), r"intervals=2, delays=\(0, 0", [3])
     assert len(path.read_text().splitlines()) == 1
-    assert "return together, 2 intervals | -" in regimes.tables(quality.Results(path))["absences"]
+    assert re.search(r"return together, 2 intervals .* -[\d.]+ %", regimes.tables(quality.Results(path))["absences"])
 
 
 def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tmp_path):
@@ -78,11 +128,15 @@ def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tm
 
     def parabola(setup, lr, seed):
         calls.append((setup.data_parallel, lr, seed))
-        return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 8e-3) ** 2, 0, 0, 0, 0, 0)
+        return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 8e-3) ** 2, 0, 0)
 
-    monkeypatch.setattr(quality, "train", parabola)
-    pattern = "^large-batch M=4 (data-parallel|diloco)$"
+    monkeypatch.setattr("quality_results.train", parabola)
+    rows, path = quality.select("^long"), tmp_path / "results.jsonl"
     for _ in range(2):
-        quality.run_missing(quality.Results(tmp_path / "results.jsonl"), pattern, None, [0, 1])
+        quality.run_missing(quality.Results(path), rows, [1])
     search = [(True, 4e-3, 0), (True, 8e-3, 0), (True, 16e-3, 0)]
-    assert calls == [*search, (False, 8e-3, 0), (True, 8e-3, 1), (False, 8e-3, 1)]  # the defaults are not tuned
+    assert calls == [*search, (True, 8e-3, 1), (False, 8e-3, 1)]  # the defaults are not tuned
+    calls.clear()
+    quality.Results(path).discard([rows[0].setup])
+    quality.run_missing(quality.Results(path), rows, [1])
+    assert calls == [(False, 8e-3, 1)]

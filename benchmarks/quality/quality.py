@@ -1,308 +1,188 @@
-"""Compare the held-out loss of hf-diloco and data-parallel training on the same tokens.
+"""Compare hf-diloco with data-parallel training on the same tokens, for pre-training and post-training workloads.
 
-    python benchmarks/quality/quality.py --report                  # print the tables of the recorded results
-    python benchmarks/quality/quality.py --seeds 0 1 2 --docs      # run what is missing, then update docs/quality.md
-    python benchmarks/quality/quality.py --only "^lora" --lr 4e-3 --results new.jsonl    # measure some cells again
+    python benchmarks/quality/quality.py --report          # print the tables of the recorded results
+    python benchmarks/quality/quality.py --again --docs    # after changing a default; updates docs/quality.md
+    python benchmarks/quality/quality.py --only "^dpo M=2" --results new.jsonl
 
-Transformers models are trained on one thread with a simulated clock, using the real protocol, merge and wire formats.
-Each result is appended to a file, so that an interrupted command can be resumed. Without --lr, the learning rate of
-a baseline or an ablation is halved and doubled on seed 0 until both neighbors of the best rate are worse. The defaults
-get the rate of data-parallel training. The Llama runs need gcc, and --docs needs matplotlib.
+Small models are trained on one thread in virtual time, using the real protocol, merge and wire formats. Each result is
+appended to a file, so that an interrupted command can be resumed. The defaults get the learning rate that is best for
+data-parallel training, or a tenth of it. The exit code is 1 if a row misses its target. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
 
 import argparse
-import gc
-import json
 import math
 import re
 import statistics
-from dataclasses import asdict, replace
+import sys
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
+import numpy as np
 import torch
-from quality_runs import Result, Setup, train
-from quality_tasks import TASKS, Muon
+from post_training import METHODS
+from quality_results import Results, loss_cells, loss_change, markdown, update_page, with_seeds_of
+from quality_runs import Result, Setup
 
-PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
-RDA = {"merge": "rda"}
-SMALL = Setup("llama-0.1m")
-PROSE = Setup("prose")
-CLASSIFIER = Setup("classifier", 2)
-MUON = replace(SMALL, muon=Muon())
-MUON_ADVICE = {"merge": "average", "outer_boost": 0}
+RESULTS = Path(__file__).with_name("quality_results.jsonl")
+MIN_PROGRESS = 0.9
+MAX_FORGETTING = 1.25
+_CURVE_DIVISORS = (10, 5, 1)  # of the best rate; these runs trace how data-parallel training forgets as it progresses
 
-# Each row is compared with data-parallel training, at the rate that is best for data-parallel training.
-COMPARISONS = {
-    "Llama 0.9 M, 2 learners": Setup("llama-1m", 2),
-    "Llama 0.9 M, 4 learners": Setup("llama-1m", 4),
-    "Llama 0.9 M, 8 learners": Setup("llama-1m", 8),
-    "Llama 5.4 M, 4 learners": Setup("llama-5m", 4),
-    "Llama 0.1 M, 4 learners": SMALL,
-    "Llama 0.1 M, 4 learners, larger batches": Setup("large-batch"),
-    "Llama 0.1 M, fine-tuning, 4 learners": PROSE,
-    "distilgpt2, full, 2 learners": Setup("fine-tuning", 2),
-    "distilgpt2, LoRA, 2 learners": Setup("lora", 2),
-    "MiniLM classifier, 2 learners": CLASSIFIER,
-    "Llama 0.1 M classifier, 4 learners": Setup("llama-classifier"),
-    "Llama 0.1 M, 4 learners, all with Muon": MUON,
-    "The same with `--merge average --outer-boost 0`": replace(MUON, settings=MUON_ADVICE),
+
+@dataclass(frozen=True)
+class Row:
+    """A run that is compared with data-parallel training."""
+
+    label: str
+    setup: Setup
+    divisor: int = 1  # of the best learning rate
+    max_change: float = math.inf  # in the loss of pre-training
+
+    @property
+    def baseline(self) -> Setup:
+        return replace(self.setup, settings={}, data_parallel=True)
+
+    @property
+    def tuned(self) -> Setup:
+        """The setup whose best learning rate is used. Only a run with explicit settings gets its own."""
+        return self.setup if self.setup.settings else self.baseline
+
+    def runs(self, results: Results) -> tuple[list[Result], list[Result]]:
+        """Return the runs of hf-diloco and of data-parallel training that have the same seeds."""
+        ours = results.at(self.setup, results.best_rate(self.tuned) / self.divisor)
+        theirs = results.at(self.baseline, results.best_rate(self.baseline) / self.divisor)
+        return with_seeds_of(ours, theirs), with_seeds_of(theirs, ours)
+
+
+def _grid(**labels: str) -> list[Row]:
+    return [
+        Row(label, Setup(task, num_learners), divisor)
+        for task, label in labels.items()
+        for num_learners in (2, 8)
+        for divisor in (1, 10)
+    ]
+
+
+def _recipe(**settings: object) -> Row:
+    flags = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in settings.items())
+    return Row(f"`{flags}`", Setup("adamw", settings=settings))
+
+
+TABLES = {
+    "post_training": _grid(sft="SFT", lora="SFT with LoRA", dpo="DPO", grpo="GRPO", reward="Reward model"),
+    "pretraining": [
+        Row("AdamW, 3,000 steps", Setup("english"), max_change=0.01),
+        Row("AdamW, 6,000 steps", Setup("long"), max_change=0.01),
+        Row("AdamW, 3,000 steps", Setup("english", 16), max_change=0.02),
+        Row("Muon", Setup("muon"), max_change=0.03),
+        Row("Experts", Setup("experts"), max_change=0.03),
+        *_grid(adamw="AdamW", muon="Muon", experts="Experts"),
+    ],
+    "recipes": [
+        Row("No flags", Setup("adamw")),
+        _recipe(preset="paper"),
+        _recipe(preset="paper", outer_lr=0.7, outer_momentum=0.6),
+    ],
 }
-# Each row is compared with data-parallel training that has the same inner optimizer.
-MUON_LR = 0.016
-MUON_ATTEMPTS = {
-    "`--outer-boost 0`": replace(MUON, settings={"outer_boost": 0}),
-    "The same with momentum 0.975": replace(MUON, settings={"outer_boost": 0}, muon=Muon(0.975)),
-    "The same with momentum 0.987": replace(MUON, settings={"outer_boost": 0}, muon=Muon(0.987)),
-    "The same without Nesterov": replace(MUON, settings={"outer_boost": 0}, muon=Muon(nesterov=False)),
-    "`--merge average --outer-boost 0 --sync-every 6`": replace(MUON, settings=MUON_ADVICE | {"sync_every": 6}),
-    "`--merge average --outer-momentum 0 --sync-every 1`": replace(
-        MUON, settings={"merge": "average", "outer_momentum": 0.0, "sync_every": 1}
-    ),
-}
-CLASSIFIER_ATTEMPTS = [
-    (replace(CLASSIFIER, settings={"merge": "rda", "outer_momentum": 0.0, "outer_boost": 1}), 4e-4),
-    (replace(CLASSIFIER, settings=RDA), 1e-4),
-    (CLASSIFIER, 1e-4),
-    (replace(CLASSIFIER, data_parallel=True), 1e-4),
-]
-# Each row is run at its learning rate with each value of --outer-boost.
-BOOSTS = {"0": {"outer_boost": 0}, "1 (default)": {}, "2": {"outer_boost": 2}}
-STEP_LENGTHS = {
-    "Pre-training, 2 learners": (replace(SMALL, num_learners=2), 2e-3),
-    "Pre-training, 4 learners": (SMALL, 2e-3),
-    "The same at twice the rate": (SMALL, 4e-3),
-    "Fine-tuning, 4 learners": (PROSE, 4e-3),
-}
 
 
-def with_four_fragments(setup: Setup, **settings: Any) -> Setup:
-    """Return a setup with the layout that the searches for the outer step and for Muon share."""
-    return replace(setup, settings={"num_fragments": 4} | setup.settings | settings)
+def _mean(runs: list[Result], name: str) -> float:
+    return statistics.mean(getattr(run, name) for run in runs)
 
 
-def baseline_of(setup: Setup) -> Setup:
-    return replace(setup, settings={}, data_parallel=True)
+def relative_progress(runs: list[Result], baseline: list[Result]) -> float:
+    ours, theirs = (_mean(one, "score") - _mean(one, "initial_score") for one in (runs, baseline))
+    return ours / theirs
 
 
-def ablation(setup: Setup, **settings: Any) -> Setup:
-    """Return a setup with the settings that the ablations share. A preset keeps its own outer step."""
-    shared = {"num_fragments": 24} | ({} if "preset" in setup.settings else {"outer_boost": 0})
-    return replace(setup, settings=shared | setup.settings | settings)
+def relative_forgetting(runs: list[Result], baselines: list[list[Result]]) -> float:
+    """Compare the forgetting with that of data-parallel training at the same progress.
+
+    That is interpolated between its learning rates, and taken as proportional to the progress outside their range.
+    """
+    curve = sorted((relative_progress(one, runs), _mean(one, "forgetting")) for one in baselines if one)
+    progress, forgetting = zip((0.0, 0.0), *curve, strict=True)
+    return _mean(runs, "forgetting") / float(np.interp(1, progress, forgetting, right=forgetting[-1] / progress[-1]))
 
 
-PRESET_LR = 5e-4  # the best rate of data-parallel training
-PRESETS = [Setup("llama-1m", 4), Setup("llama-1m", 4, {"preset": "low-bandwidth"})]
-TRAFFIC = [
-    Setup("llama-1m", 4, settings)
-    for settings in (
-        {},
-        RDA,
-        {"sync_every": 24},
-        {"preset": "paper"},
-        {"preset": "low-bandwidth"},
-        {"preset": "low-bandwidth", "sync_every": 72, "wire_format": "int4"},
-        {"preset": "low-bandwidth", "outer_boost": 0},
-        {"preset": "low-bandwidth", "sync_every": 56},
-    )
-]
-
-
-class Results:
-    """Stores the results of training runs in a JSON Lines file."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._all = [Result(**json.loads(line)) for line in path.read_text().splitlines()] if path.exists() else []
-
-    def measure(self, setup: Setup, lr: float, seed: int) -> None:
-        """Train and record a run, unless it is recorded already."""
-        if any((run.setup, run.lr, run.seed) == (setup.name, lr, seed) for run in self._all):
-            return
-        self._all.append(train(setup, lr, seed))
-        print(self._all[-1], flush=True)
-        with self._path.open("a") as file:
-            print(json.dumps(asdict(self._all[-1])), file=file)
-        gc.collect()
-
-    def at(self, setup: Setup, lr: float) -> list[Result]:
-        """Return the runs of all seeds at a learning rate."""
-        return sorted((run for run in self._all if (run.setup, run.lr) == (setup.name, lr)), key=lambda run: run.seed)
-
-    def best(self, setup: Setup) -> list[Result]:
-        """Return the runs of all seeds at the learning rate that is best on seed 0."""
-        runs = [run for run in self._all if (run.setup, run.seed) == (setup.name, 0) and math.isfinite(run.loss)]
-        return self.at(setup, min(runs, key=lambda run: run.loss).lr) if runs else []
-
-    def untried_rates(self, setup: Setup) -> list[float]:
-        """Return the learning rates that still need to be tried to confirm that the best one is a local optimum."""
-        best = self.best(setup)
-        wanted = [best[0].lr * 2, best[0].lr / 2] if best else [TASKS[setup.task].first_lr]
-        tried = {run.lr for run in self._all if (run.setup, run.seed) == (setup.name, 0)}
-        return [lr for lr in wanted if lr not in tried]
-
-
-def loss_cell(runs: list[Result], note: str = "") -> str:
-    """Format the mean loss, its standard error, ``note`` and the number of seeds."""
-    if not runs:
-        return "-"
-    losses = [run.loss for run in runs]
-    text, notes = f"{statistics.mean(losses):.3f}", [note] if note else []
-    if len(runs) > 1:
-        text += f" ± {statistics.stdev(losses) / math.sqrt(len(runs)):.3f}"
-        notes.append(f"{len(runs)} seeds")
-    if TASKS[runs[0].setup.split()[0]].classifies:
-        text += f", accuracy {100 * statistics.mean(run.accuracy for run in runs):.1f} %"
-    return f"{text} ({', '.join(notes)})" if notes else text
-
-
-def best_rate(results: Results, setup: Setup) -> str:
-    """Format the best learning rate, which is marked with `*` until both of its neighbors were tried."""
-    return f"{results.best(setup)[0].lr:g}" + ("\\*" if results.untried_rates(setup) else "")
-
-
-def with_seeds_of(runs: list[Result], others: list[Result]) -> list[Result]:
-    """Return the runs whose seed also occurs in ``others``."""
-    return [run for run in runs if run.seed in {other.seed for other in others}]
-
-
-def change_cell(runs: list[Result], baseline: list[Result]) -> str:
-    """Format the change in loss relative to the baseline, averaged over the seeds that both were run with."""
-    ours, theirs = ({run.seed: run.loss for run in one} for one in (runs, baseline))
-    seeds = sorted(ours.keys() & theirs.keys())
-    if not seeds or runs == baseline:
-        return ""
-    return f"{100 * statistics.mean(ours[seed] / theirs[seed] - 1 for seed in seeds):+.1f} %"
-
-
-def flags(setup: Setup) -> str:
-    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in setup.settings.items())
-
-
-def megabytes(run: Result) -> float:
-    return (run.payload_bytes + run.message_bytes) / 1e6
-
-
-def traffic_row(setup: Setup, runs: list[Result], baseline: list[Result], note: str = "") -> dict[str, str]:
-    return {
-        "Settings": f"`{flags(setup)}`" if setup.settings else "None",
-        "Loss": loss_cell(runs, note),
-        "Change": change_cell(runs, baseline),
-        "Traffic": f"{megabytes(runs[0]):,.1f} MB",
+def compare(results: Results, row: Row) -> tuple[dict[str, str], bool]:
+    """Return the cells of a row, and whether it meets its targets."""
+    ours, theirs = row.runs(results)
+    rate = f"{ours[0].lr:g}" + ("\\*" if results.untried_rates(row.tuned) else "")
+    cells = {"Run": row.label, "Learners": str(row.setup.num_learners), "Rate": rate}
+    if row.setup.task not in METHODS:
+        return cells | loss_cells(ours, theirs), loss_change(ours, theirs) <= row.max_change
+    best = results.best_rate(row.baseline)
+    baselines = [with_seeds_of(results.at(row.baseline, best / divisor), ours) for divisor in _CURVE_DIVISORS]
+    progress, forgetting = relative_progress(ours, theirs), relative_forgetting(ours, baselines)
+    cells |= {
+        "Run": f"{row.label}: {METHODS[row.setup.task].measure} from {_mean(ours, 'initial_score'):.2f}",
+        "Baseline": f"{_mean(theirs, 'score'):.3f}",
+        "hf-diloco": f"{_mean(ours, 'score'):.3f}",
+        "Progress": f"{progress:.2f}",
+        "Forgetting": f"{_mean(ours, 'forgetting'):.2f} ({forgetting:.2f})",
     }
+    return cells, progress >= MIN_PROGRESS and forgetting <= MAX_FORGETTING
 
 
-def markdown(rows: list[dict[str, str]]) -> str:
-    if not rows:
-        return ""
-    lines = [list(rows[0]), ["---"] + ["--:"] * (len(rows[0]) - 1), *(row.values() for row in rows)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+def _measured(results: Results, rows: list[Row]) -> list[Row]:
+    return [row for row in rows if all(row.runs(results))]
 
 
 def tables(results: Results) -> dict[str, str]:
     """Return each table as Markdown, omitting rows without results."""
-    rows: dict[str, list[dict[str, str]]] = {name: [] for name in ("tasks", "muon", "boost", "traffic")}
-    for label, setup in COMPARISONS.items():
-        baseline = baseline_of(setup)
-        if (theirs := results.best(baseline)) and (ours := results.at(setup, theirs[0].lr)):
-            ours, theirs = with_seeds_of(ours, theirs), with_seeds_of(theirs, ours)
-            cells = {"hf-diloco": loss_cell(ours), "Data-parallel": loss_cell(theirs, best_rate(results, baseline))}
-            rows["tasks"].append({"Run": label, "Change": change_cell(ours, theirs)} | cells)
-    for label, setup in MUON_ATTEMPTS.items():
-        ours, theirs = (results.at(one, MUON_LR)[:1] for one in (with_four_fragments(setup), baseline_of(setup)))
-        if ours:
-            rows["muon"].append({"Run": label, "Change": change_cell(ours, theirs), "Data-parallel": loss_cell(theirs)})
-    for label, (setup, lr) in STEP_LENGTHS.items():
-        runs = {name: results.at(with_four_fragments(setup, **one), lr)[:1] for name, one in BOOSTS.items()}
-        if any(runs.values()):
-            rows["boost"].append({"Run": f"{label} ({lr:g})"} | {name: loss_cell(one) for name, one in runs.items()})
-    rows["preset"] = [
-        traffic_row(setup, runs, results.at(PRESETS[0], PRESET_LR))
-        for setup in PRESETS
-        if (runs := results.at(setup, PRESET_LR))
-    ]
-    rows["traffic"] = [
-        traffic_row(setup, runs[:1], results.best(ablation(TRAFFIC[0]))[:1], best_rate(results, ablation(setup)))
-        for setup in TRAFFIC
-        if (runs := results.best(ablation(setup)))
-    ]
-    return {table: markdown(of_table) for table, of_table in rows.items()}
+    measured = {name: _measured(results, rows) for name, rows in TABLES.items()}
+    return {name: markdown([compare(results, row)[0] for row in rows]) for name, rows in measured.items() if rows}
 
 
-def update_page(rendered: dict[str, str]) -> None:
-    """Replace the given tables in docs/quality.md."""
-    marked = re.compile(rf"<!-- table: ({'|'.join(rendered)}) -->\n(\|.*\n)*")
-    page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", PAGE.read_text("utf-8"))
-    PAGE.write_text(page, "utf-8")
+def select(pattern: str) -> list[Row]:
+    rows = [row for table in TABLES.values() for row in table if re.search(pattern, row.setup.name)]
+    if not rows:
+        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {Setup('dpo', 2).name!r}.")
+    return rows
 
 
-def plot(results: Results, path: Path) -> None:
-    """Plot held-out loss against traffic. The paper's untuned preset is omitted because it would distort the scale."""
-    import matplotlib.pyplot as plt
-
-    plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "quality"})
-    figure, axis = plt.subplots(figsize=(8, 4.6), layout="constrained")
-    for setup, marker in zip(TRAFFIC, "os^xD+v<", strict=True):
-        if (runs := results.best(ablation(setup))) and setup.settings.get("preset") != "paper":
-            axis.plot(megabytes(runs[0]), runs[0].loss, marker, fillstyle="none", label=flags(setup) or "no other flag")
-    if runs := results.best(baseline_of(TRAFFIC[0])):
-        axis.axhline(runs[0].loss, color="gray", ls="--", label="data-parallel AdamW")
-    axis.set(xscale="log", xlabel="Total traffic (MB)", ylabel="Held-out loss", title="Llama 0.9 M, 4 learners, seed 0")
-    figure.legend(loc="outside lower center", ncols=2, frameon=False)
-    figure.savefig(path, metadata={"Date": None})
-
-
-def run_missing(results: Results, pattern: str, rates: list[float] | None, seeds: list[int]) -> None:
-    """Run the missing experiments that match ``pattern``.
-
-    Setups are run in round-robin order, so that their results are comparable even if the command is interrupted.
-    """
-    tuned = [baseline_of(setup) for setup in COMPARISONS.values()]
-    tuned += [*map(ablation, TRAFFIC), ablation(replace(PROSE, settings={"preset": "low-bandwidth"}))]
-    fixed = [(with_four_fragments(setup, **one), lr) for setup, lr in STEP_LENGTHS.values() for one in BOOSTS.values()]
-    fixed += [(make(setup), MUON_LR) for setup in MUON_ATTEMPTS.values() for make in (with_four_fragments, baseline_of)]
-    fixed += CLASSIFIER_ATTEMPTS
-    fixed += [(setup, PRESET_LR) for setup in PRESETS]
-    tuned = [setup for setup in tuned if re.search(pattern, setup.name)]
-    fixed = [(setup, lr) for setup, lr in fixed if re.search(pattern, setup.name)]
-    compared = [setup for setup in COMPARISONS.values() if re.search(pattern, setup.name)]
-    if not (tuned or fixed or compared):
-        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {SMALL.name!r}.")
-    while not rates and any(map(results.untried_rates, tuned)):
-        for setup in tuned:
-            for lr in results.untried_rates(setup)[:1]:
-                results.measure(setup, lr, 0)
-    fixed += [(setup, run.lr) for setup in tuned for run in results.best(setup)[:1]]
-    fixed += [(setup, run.lr) for setup in compared for run in results.best(baseline_of(setup))[:1]]
-    if rates:
-        fixed = [(setup, lr) for setup in [*tuned, *compared, *(setup for setup, _ in fixed)] for lr in rates]
+def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches: bool = True) -> None:
+    """Run one seed after another, so that the results are comparable even if the command is interrupted."""
     for seed in seeds:
-        for setup, lr in fixed:
-            results.measure(setup, lr, seed)
+        for row in rows:
+            if searches:
+                results.search(row.baseline)
+                results.search(row.tuned)
+            for divisor in _CURVE_DIVISORS if row.setup.task in METHODS else [row.divisor]:
+                results.measure(row.baseline, results.best_rate(row.baseline) / divisor, seed)
+            results.measure(row.setup, results.best_rate(row.tuned) / row.divisor, seed)
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the setups whose name matches")
-    parser.add_argument("--lr", nargs="+", type=float, help="use these learning rates instead of searching")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
-    parser.add_argument("--results", type=Path, default=Path(__file__).with_name("quality_results.jsonl"))
-    parser.add_argument("--report", action="store_true", help="do not train")
-    parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
+    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
+    parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--report", action="store_true", help="do not train")
+    mode.add_argument("--again", action="store_true", help="replace the recorded runs, except for the baselines")
     options = parser.parse_args()
-    results = Results(options.results)
+    results, rows = Results(options.results), select(options.only)
+    if options.again:
+        results.discard([row.setup for row in rows])
     if not options.report:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
-        run_missing(results, options.only, options.lr, options.seeds)
+        run_missing(results, rows, options.seeds, searches=not options.no_search)
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
     if options.docs:
         update_page(rendered)
-        plot(results, PAGE.with_suffix(".svg"))
+    missed = [row for row in _measured(results, rows) if not compare(results, row)[1]]
+    for row in missed:
+        print(f"Missed its target: {row.setup.name} at {1 / row.divisor:g} times the best rate")
+    return int(bool(missed))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

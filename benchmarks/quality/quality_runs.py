@@ -9,7 +9,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from quality_tasks import TASKS, Learner, Muon, batches, evaluate
+from post_training import METHODS
+from quality_tasks import TASKS, Learner, batches
 from torch import Tensor
 
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
@@ -36,7 +37,6 @@ class Setup:
     num_learners: int = 4
     settings: dict[str, Any] = field(default_factory=dict)  # of the syncer
     data_parallel: bool = False
-    muon: Muon | None = None
     step_seconds: tuple[float, ...] = ()  # per learner; default: one second each
     link_seconds: float = 0.1
     bytes_per_second: float = math.inf
@@ -50,9 +50,6 @@ class Setup:
         """The name under which the results of this setup are stored."""
         words = [self.task, f"M={self.num_learners}", "data-parallel" if self.data_parallel else "diloco"]
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
-        if self.muon:
-            changed = {name: value for name, value in vars(self.muon).items() if value != getattr(Muon, name)}
-            words += ["muon", *(f"{name}={value}" for name, value in changed.items())]
         words += [":".join(f"{seconds:g}" for seconds in self.step_seconds)] if self.step_seconds else []
         for name in ("link_seconds", "bytes_per_second", "jitter", "time_scale", "num_part_time", "absence"):
             if getattr(self, name) != getattr(Setup, name):
@@ -80,11 +77,13 @@ class Result:
     lr: float
     seed: int
     loss: float
-    accuracy: float
     num_tokens: int
-    payload_bytes: int
-    message_bytes: int
     cpu_seconds: float
+    initial_score: float | None = None  # a post-training task's own measure
+    score: float | None = None
+    forgetting: float | None = None  # the rise in the loss on the pre-training text
+    payload_bytes: int | None = None
+    message_bytes: int | None = None
     learners_per_merge: float | None = None
     best_loss_before: float | None = None  # of the learners' models at the end of an absence
 
@@ -121,18 +120,25 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     config = config_from_dict({"total_steps": task.num_steps, "expected_learners": len(shards), **setup.settings})
     if not setup.data_parallel:
         task = replace(task, weight_decay=task.weight_decay * config.weight_decay_factor)
+    kind = METHODS[task.post_training] if task.post_training else Learner
     learners = [
-        Learner(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=setup.muon)
+        kind(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=task.muon)
         for own in ([shards] if setup.data_parallel else [[shard] for shard in shards])
     ]
+    first = learners[0]
+    measured = {}
+    if task.post_training:
+        measured["initial_score"] = round(first.score(), 5)
+        base_loss = first.pretraining_loss()
     if setup.data_parallel:
-        learners[0].train_alone()
-        measured = {"payload_bytes": 0, "message_bytes": 0}
+        first.train_alone()
     else:
-        measured = _run_diloco(setup, config, learners, seed)
-    loss, accuracy = evaluate(task, learners[0].model)
-    num_tokens, seconds = sum(learner.num_tokens for learner in learners), round(time.process_time() - started, 1)
-    return Result(setup.name, lr, seed, round(loss, 5), round(accuracy, 5), num_tokens, cpu_seconds=seconds, **measured)
+        measured |= _run_diloco(setup, config, learners, seed)
+    if task.post_training:
+        measured |= {"score": round(first.score(), 5), "forgetting": round(first.pretraining_loss() - base_loss, 5)}
+    loss = round(first.held_out_loss(), 5)
+    num_tokens = sum(learner.num_tokens for learner in learners)
+    return Result(setup.name, lr, seed, loss, num_tokens, round(time.process_time() - started, 1), **measured)
 
 
 def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], seed: int) -> dict[str, Any]:
@@ -147,7 +153,8 @@ def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], see
         best_loss_before = _run_absence(run, setup.absence, learners)
     else:
         run.run()
-    learners[0].model.load_state_dict(run.state.tensors(), strict=False)
+    for name, value in run.state.tensors().items():
+        learners[0].weights[name].data.copy_(value)
     return {
         "payload_bytes": run.payload_bytes,
         "message_bytes": run.message_bytes,

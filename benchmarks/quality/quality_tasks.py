@@ -1,34 +1,33 @@
 """Models, datasets and the inner training step of the quality benchmark (see quality.py).
 
-All text comes from the source files of Python's standard library or of installed packages, so no dataset is downloaded.
-Training follows the Trainer's defaults (AdamW, gradient norm clipped to 1, linear decay, and no weight decay unless the
-task sets it), with a 5 % warm-up and no dropout.
+Each character is a token. The text is a dictionary of English (Debian's dict-gcide) or Python source code. Training
+follows the Trainer's defaults (AdamW, gradient norm clipped to 1, linear decay, and no weight decay unless the task
+sets it), with a 5 % warm-up and no dropout.
 """
 
 from __future__ import annotations
 
 import copy
+import gzip
 import sysconfig
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
-import tokenizers
 import torch
 import transformers
 from small_llama import SmallLlama
 from torch import Tensor, nn
-from torch.nn import functional
 
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.learner.warm_up import warm_up
 
 SEQUENCE_LENGTH = 32
-GPT2, MINILM = "distilbert/distilgpt2", "sentence-transformers/all-MiniLM-L6-v2"
-PACKAGES = ("asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml")  # the classes
+DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
 _NUM_CHARACTERS = 128
-_NUM_HELD_OUT = 40_000  # sequences from the sources of packages
+_NUM_HELD_OUT = 40_000  # sequences of a corpus
 _CHUNK = 2048  # characters; a chunk is either trained on or held out
 
 Examples = tuple[Tensor, Tensor]  # inputs and targets
@@ -39,93 +38,63 @@ class Task:
     """A model and its training budget."""
 
     num_steps: int
-    batch_size: int  # sequences per learner and step
-    num_held_out: int  # sequences
     first_lr: float  # where the learning rate search starts
-    llama: tuple[int, int, int] | None = None  # layers, hidden size and MLP size of a randomly initialized Llama
-    pretrained: str | None = None
-    lora_rank: int = 0
-    base: str | None = None  # the task whose trained model this one fine-tunes
-    files: str = "*.py"  # of the standard library
-    classifies: bool = False  # predict which of PACKAGES a snippet comes from, instead of the next token
-    packages: tuple[str, ...] = ()  # read their sources instead of the standard library, which a long run would exhaust
-    vocab_size: int = _NUM_CHARACTERS  # a larger vocabulary is learned from `packages` by byte-pair encoding
+    text: str = "english"  # or "torch" for PyTorch's sources, or a pattern of files in the standard library
+    batch_size: int = 4  # sequences per learner and step
+    num_held_out: int = 2048  # sequences
+    llama: tuple[int, int, int] = (2, 64, 192)  # layers, hidden size and MLP size
+    num_experts: int = 1  # with more, the model is a Mixtral that routes each token to two
     weight_decay: float = 0.0
+    muon: bool = False  # for the matrices of the layers
+    post_training: str | None = None  # a method in post_training.py, which starts from the model of the task "base"
 
 
-_SHORT = Task(llama=(2, 64, 192), packages=("torch",), num_steps=500, batch_size=4, num_held_out=2048, first_lr=2e-3)
+_SHORT = Task(text="torch", num_steps=500, first_lr=2e-3)
+_ENGLISH = Task(num_steps=3000, weight_decay=0.1, num_held_out=4096, first_lr=4e-3)
+_TUNING = Task(num_steps=200, num_held_out=512, first_lr=1e-3)
 TASKS = {
     "short": _SHORT,
     "medium": replace(_SHORT, num_steps=1000),
-    "long": replace(_SHORT, num_steps=6000, weight_decay=0.1, first_lr=8e-3),
-    "subword": Task(
-        llama=(3, 128, 512),  # 1.05 M parameters; four learners train on 20 tokens for each
-        packages=("torch", "transformers", "sympy"),
-        vocab_size=1024,
-        num_steps=6000,
-        batch_size=28,
-        weight_decay=0.1,
-        num_held_out=2048,
-        first_lr=4e-3,
-    ),
-    "llama-0.1m": Task(llama=(2, 64, 192), num_steps=500, batch_size=4, num_held_out=2048, first_lr=2e-3),
-    "large-batch": Task(llama=(2, 64, 192), num_steps=500, batch_size=32, num_held_out=2048, first_lr=4e-3),
-    "prose": Task(
-        llama=(2, 64, 192),
-        base="llama-0.1m",
-        files="pydoc_data/topics.py",  # the language reference, in English
-        num_steps=500,
-        batch_size=4,
-        num_held_out=2048,
-        first_lr=4e-3,
-    ),
-    "llama-1m": Task(llama=(2, 192, 512), num_steps=1500, batch_size=2, num_held_out=2048, first_lr=1e-3),
-    "llama-5m": Task(llama=(3, 384, 1024), num_steps=600, batch_size=2, num_held_out=512, first_lr=5e-4),
-    "fine-tuning": Task(pretrained=GPT2, num_steps=32, batch_size=2, num_held_out=96, first_lr=2e-4),
-    "lora": Task(pretrained=GPT2, lora_rank=8, num_steps=48, batch_size=2, num_held_out=96, first_lr=4e-3),
-    "classifier": Task(pretrained=MINILM, classifies=True, num_steps=64, batch_size=8, num_held_out=512, first_lr=2e-4),
-    "llama-classifier": Task(
-        base="llama-0.1m", classifies=True, num_steps=500, batch_size=4, num_held_out=2048, first_lr=1e-3
-    ),
+    "llama-0.1m": replace(_SHORT, text="*.py"),
+    "english": _ENGLISH,
+    "long": replace(_ENGLISH, num_steps=6000),
+    "adamw": replace(_ENGLISH, num_steps=1000),
+    "muon": replace(_ENGLISH, num_steps=1000, muon=True, first_lr=8e-3),
+    "experts": replace(_ENGLISH, num_steps=1000, llama=(2, 64, 64), num_experts=4),
+    "base": replace(_ENGLISH, batch_size=16),
+    "sft": replace(_TUNING, post_training="sft", text="torch", first_lr=4e-3),
+    "lora": replace(_TUNING, post_training="lora", text="torch", first_lr=16e-3),
+    "dpo": replace(_TUNING, post_training="dpo"),
+    "grpo": replace(_TUNING, post_training="grpo"),
+    "reward": replace(_TUNING, post_training="reward"),
 }
 
 
 def build_model(task: Task, seed: int) -> nn.Module:
     """Return the initial model, which depends only on the seed."""
-    base = copy.deepcopy(_trained_model(TASKS[task.base])) if task.base else None
+    if task.post_training:
+        return copy.deepcopy(_trained_model(TASKS["base"]))
     torch.manual_seed(seed)
-    if base and task.classifies:
-        base.config.update({"num_labels": len(PACKAGES), "pad_token_id": 0})
-        classifier = transformers.LlamaForSequenceClassification(base.config)
-        classifier.model = base.model
-        return classifier
-    if base:
-        return base
-    if task.llama:
-        num_layers, hidden_size, mlp_size = task.llama
-        config = transformers.LlamaConfig(
-            vocab_size=task.vocab_size,
-            hidden_size=hidden_size,
-            intermediate_size=mlp_size,
-            num_hidden_layers=num_layers,
-            num_attention_heads=hidden_size // 32,
-            use_cache=False,
-        )
-        return transformers.LlamaForCausalLM(config)
-    if task.pretrained == MINILM:
-        return transformers.AutoModelForSequenceClassification.from_pretrained(MINILM, num_labels=len(PACKAGES))
-    model = transformers.AutoModelForCausalLM.from_pretrained(task.pretrained, use_cache=False)
-    if not task.lora_rank:
-        return model
-    import peft
-
-    lora = peft.LoraConfig(r=task.lora_rank, target_modules="all-linear", fan_in_fan_out=True)
-    return peft.get_peft_model(model, lora).eval()
+    num_layers, hidden_size, mlp_size = task.llama
+    settings = {
+        "vocab_size": _NUM_CHARACTERS,
+        "hidden_size": hidden_size,
+        "intermediate_size": mlp_size,
+        "num_hidden_layers": num_layers,
+        "num_attention_heads": hidden_size // 32,
+        "num_key_value_heads": hidden_size // 32,
+        "rms_norm_eps": 1e-6,
+        "rope_parameters": {"rope_type": "default", "rope_theta": 10_000.0},
+        "use_cache": False,
+    }
+    if task.num_experts == 1:
+        return transformers.LlamaForCausalLM(transformers.LlamaConfig(**settings))
+    return transformers.MixtralForCausalLM(transformers.MixtralConfig(num_local_experts=task.num_experts, **settings))
 
 
 @cache
 def _trained_model(task: Task) -> nn.Module:
-    learner = Learner(task, batches(task, 0, range(8), 8), seed=0, lr=task.first_lr, muon=None)
+    learner = Learner(task, batches(task, 0, [0], 1), seed=0, lr=task.first_lr)
     learner.train_alone()
     return learner.model
 
@@ -135,55 +104,43 @@ def _shuffled(length: int, seed: int) -> Tensor:
     return torch.randperm(length, generator=torch.Generator().manual_seed(seed))
 
 
-def _sequences(pattern: str, pretrained: str | None, num_chunks: int) -> tuple[Tensor, Tensor]:
-    """Return training and held-out token sequences. Without a pretrained tokenizer, each character is a token."""
+@cache
+def _library_sequences(pattern: str) -> tuple[Tensor, Tensor]:
+    """Return training and held-out sequences from files of the standard library."""
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob(pattern))
     text = " ".join(word for path in paths for word in path.read_text("ascii", errors="ignore").split())
-    chunks = [text[start : start + _CHUNK] for start in (_CHUNK * _shuffled(len(text) // _CHUNK, 0)[:num_chunks])]
-    if pretrained:
-        tokens = _tokenizer(pretrained)(chunks, add_special_tokens=False)["input_ids"]
-    else:
-        tokens = [list(chunk.encode()) for chunk in chunks]
-    windows = [torch.tensor(ids).unfold(0, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH) for ids in tokens]
+    chunks = [text[start : start + _CHUNK] for start in (_CHUNK * _shuffled(len(text) // _CHUNK, 0)[:1500])]
+    windows = [torch.tensor(list(chunk.encode())).unfold(0, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH) for chunk in chunks]
     return torch.cat(windows[len(windows) // 5 :]), torch.cat(windows[: len(windows) // 5])
 
 
 @cache
-def _package_sequences(packages: tuple[str, ...], vocab_size: int) -> tuple[Tensor, Tensor]:
-    """Return training and held-out token sequences from the sources of installed packages."""
-    paths = [path for name in packages for path in sorted(Path(sysconfig.get_path("platlib"), name).glob("**/*.py"))]
-    texts = [" ".join(words) for path in paths if (words := path.read_text("ascii", errors="ignore").split())]
-    if vocab_size == _NUM_CHARACTERS:
-        tokens = torch.frombuffer(bytearray(" ".join(texts).encode()), dtype=torch.uint8)
+def _corpus_sequences(name: str) -> tuple[Tensor, Tensor]:
+    """Return training and held-out sequences from the dictionary or from the sources of PyTorch."""
+    if name == "torch":
+        paths = sorted(Path(torch.__file__).parent.glob("**/*.py"))
+        text = " ".join(path.read_text("ascii", errors="ignore") for path in paths).encode()
+    elif DICTIONARY.exists():
+        text = gzip.decompress(DICTIONARY.read_bytes())
     else:
-        tokenizer = tokenizers.ByteLevelBPETokenizer()
-        tokenizer.train_from_iterator(texts[::10], vocab_size=vocab_size, show_progress=False)
-        tokens = torch.cat([torch.tensor(tokenizer.encode(text).ids) for text in texts])
+        raise SystemExit(f"{DICTIONARY} is missing. Install it with `apt-get install dict-gcide`.")
+    tokens = torch.frombuffer(bytearray(b" ".join(text.split())), dtype=torch.uint8).clamp(max=_NUM_CHARACTERS - 1)
     chunks = tokens.unfold(0, _CHUNK + 1, _CHUNK + 1)
     rows = chunks[_shuffled(len(chunks), 0)].unfold(1, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH).flatten(0, 1).long()
     return rows[_NUM_HELD_OUT:], rows[:_NUM_HELD_OUT]
 
 
-@cache
-def _tokenizer(pretrained: str) -> transformers.PreTrainedTokenizerBase:
-    return transformers.AutoTokenizer.from_pretrained(pretrained)
-
-
-@cache
 def dataset(task: Task) -> list[Examples]:
     """Return the training and held-out examples."""
-    pretrained = task.pretrained
-    if task.packages:
-        return [(part[:, :-1], part[:, 1:]) for part in _package_sequences(task.packages, task.vocab_size)]
-    if not task.classifies:
-        return [(part[:, :-1], part[:, 1:]) for part in _sequences(task.files, pretrained, 400 if pretrained else 1500)]
-    splits = []
-    for by_class in zip(*(_sequences(f"{name}/**/*.py", pretrained, 60) for name in PACKAGES), strict=True):
-        inputs = torch.cat(by_class)[:, :-1]
-        if pretrained:
-            inputs[:, 0] = _tokenizer(pretrained).cls_token_id
-        splits.append((inputs, torch.cat([torch.full((len(part),), label) for label, part in enumerate(by_class)])))
-    return splits
+    parts = _library_sequences(task.text) if task.text.endswith(".py") else _corpus_sequences(task.text)
+    return [(part[:, :-1], part[:, 1:]) for part in parts]
+
+
+def held_out(task: Task) -> Examples:
+    """Return the examples that a task is evaluated on."""
+    inputs, targets = dataset(task)[1]
+    rows = _shuffled(len(inputs), 0)[: task.num_held_out]
+    return inputs[rows], targets[rows]
 
 
 def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> Iterator[Examples]:
@@ -195,74 +152,62 @@ def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> It
     return zip(inputs[rows], targets[rows], strict=True)
 
 
-@torch.no_grad()
-def evaluate(task: Task, model: nn.Module) -> tuple[float, float]:
-    """Return the held-out loss and accuracy."""
-    inputs, targets = dataset(task)[1]
-    losses, hits = [], []
-    for rows in _shuffled(len(inputs), 0)[: task.num_held_out].split(16):
-        logits, wanted = model(input_ids=inputs[rows]).logits.flatten(0, -2), targets[rows].flatten()
-        losses.append(functional.cross_entropy(logits, wanted, reduction="none"))
-        hits.append(logits.argmax(1) == wanted)
-    return float(torch.cat(losses).mean()), float(torch.cat(hits).float().mean())
-
-
-def _loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
-    return functional.cross_entropy(model(input_ids=inputs).logits.flatten(0, -2), targets.flatten())
-
-
-@dataclass(frozen=True)
-class Muon:
-    """The settings of the inner Muon optimizer."""
-
-    momentum: float = 0.95
-    nesterov: bool = True
-
-
 class Float32Muon(torch.optim.Optimizer):
-    """Muon as in ``torch.optim.Muon(weight_decay=0, adjust_lr_fn="match_rms_adamw")``, computed in fp32.
+    """Muon as in ``torch.optim.Muon(adjust_lr_fn="match_rms_adamw")``, for matrices of one shape or its transpose.
 
     PyTorch's implementation multiplies in bf16, which is very slow on CPUs without bf16 instructions.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], settings: Muon) -> None:
-        super().__init__(parameters, {"lr": 0.0})
-        self._settings = settings
+    def __init__(self, parameters: Sequence[Tensor], weight_decay: float) -> None:
+        super().__init__(parameters, {"lr": 0.0, "momentum": 0.95, "weight_decay": weight_decay})
 
     @torch.no_grad()
     def step(self) -> None:
         (group,) = self.param_groups
-        for weight in group["params"]:
-            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(weight))
-            momentum.lerp_(weight.grad, 1 - self._settings.momentum)
-            update = weight.grad.lerp(momentum, self._settings.momentum) if self._settings.nesterov else momentum
-            is_tall = weight.shape[0] > weight.shape[1]
-            update = (update.T if is_tall else update) / update.norm().clamp(min=1e-7)
-            for _ in range(5):
-                gram = update @ update.T
-                update = update.addmm(gram.addmm(gram, gram, beta=-4.775, alpha=2.0315), update, beta=3.4445)
-            weight.sub_(update.T if is_tall else update, alpha=group["lr"] * 0.2 * max(weight.shape) ** 0.5)
+        weights = group["params"]
+        gradients = torch.stack([_wide(weight.grad) for weight in weights])
+        momentum = self.state[weights[0]].setdefault("momentum", torch.zeros_like(gradients))
+        momentum.lerp_(gradients, 1 - group["momentum"])
+        updates = gradients.lerp_(momentum, group["momentum"])
+        updates /= updates.norm(dim=(1, 2), keepdim=True).clamp(min=1e-7)
+        for _ in range(5):
+            gram = updates @ updates.mT
+            updates = updates.baddbmm(gram.baddbmm(gram, gram, beta=-4.775, alpha=2.0315), updates, beta=3.4445)
+        for weight, update in zip(weights, updates, strict=True):
+            weight.mul_(1 - group["lr"] * group["weight_decay"])
+            _wide(weight).sub_(update, alpha=group["lr"] * 0.2 * max(weight.shape) ** 0.5)
+
+
+def _wide(matrix: Tensor) -> Tensor:
+    return matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
+
+
+def _muon_optimizers(weights: dict[str, Tensor], weight_decay: float) -> list[torch.optim.Optimizer]:
+    by_shape, others = defaultdict(list), []
+    for name, weight in weights.items():
+        is_hidden = weight.dim() == 2 and ".layers." in name
+        (by_shape[_wide(weight).shape] if is_hidden else others).append(weight)
+    muons = [Float32Muon(matrices, weight_decay) for matrices in by_shape.values()]
+    return [*muons, torch.optim.AdamW(others, weight_decay=weight_decay, fused=True)]
 
 
 class Learner:
     """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_run.Model`."""
 
-    def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: Muon | None) -> None:
+    def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: bool = False) -> None:
         self.model = build_model(task, seed)
-        self.weights = {name: weight for name, weight in self.model.named_parameters() if weight.requires_grad}
-        self.shapes = {name: tuple(weight.shape) for name, weight in self.weights.items()}
+        self.weights = dict(self.model.named_parameters())  # the trainable ones
         self.num_tokens = 0
         self._task = task
         self._data = data
-        self._lr = lr
-        self._llama = SmallLlama(self.model) if task.llama and not muon else None
-        hidden = {name for name, shape in self.shapes.items() if muon and len(shape) == 2 and ".layers." in name}
-        others = [weight for name, weight in self.weights.items() if name not in hidden]
-        self._optimizers: list[torch.optim.Optimizer] = [
-            torch.optim.AdamW(others, weight_decay=task.weight_decay, fused=True)
-        ]
-        if muon:
-            self._optimizers.append(Float32Muon([self.weights[name] for name in sorted(hidden)], muon))
+        self._peak_lr = self._lr = lr
+        self._llama = SmallLlama(self.model)
+        # Without these, the C implementation of AdamW trains the whole model.
+        self._optimizers = _muon_optimizers(self.weights, task.weight_decay) if muon else []
+
+    @property
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        return {name: tuple(weight.shape) for name, weight in self.weights.items()}
 
     def train_alone(self) -> None:
         for step in range(self._task.num_steps):
@@ -272,32 +217,30 @@ class Learner:
     def begin_step(self, global_step: int) -> None:
         total = self._task.num_steps
         factor = min(1.0, (global_step + 1) / (0.05 * total), (total - global_step) / (0.95 * total))
-        for optimizer in self._optimizers:
-            optimizer.param_groups[0]["lr"] = self._lr * factor
+        self._lr = self._peak_lr * factor
 
     def end_step(self) -> int:
         inputs, targets = next(self._data)
-        if self._llama:
-            self._llama.loss(inputs, targets, backward=True)
-            self._llama.adamw_step(self._optimizers[0].param_groups[0]["lr"], self._task.weight_decay)
-        else:
-            _loss(self.model, inputs, targets).backward()
+        self.backward(inputs, targets)
+        if self._optimizers:
             nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
             for optimizer in self._optimizers:
+                optimizer.param_groups[0]["lr"] = self._lr
                 optimizer.step()
-                optimizer.zero_grad()
+        else:
+            self._llama.adamw_step(self._lr, self._task.weight_decay)
         self.num_tokens += inputs.numel()
         return inputs.numel()
 
+    def backward(self, inputs: Tensor, targets: Tensor) -> None:
+        """Overwrite the gradients of the trainable weights."""
+        self._llama.loss(inputs, targets, backward=True)
+
     def held_out_loss(self) -> float:
-        """Return the loss of :func:`evaluate`, but faster. The model must be a Llama language model."""
-        inputs, targets = dataset(self._task)[1]
-        rows = _shuffled(len(inputs), 0)[: self._task.num_held_out]
-        return self._llama.loss(inputs[rows], targets[rows])
+        return self._llama.loss(*held_out(self._task))
 
     def forget(self) -> None:
-        if self._llama:
-            self._llama.reset_optimizer()
+        self._llama.reset_optimizer()
         for optimizer in self._optimizers:
             optimizer.state.clear()
             warm_up(optimizer)

@@ -1,8 +1,8 @@
-"""Measure the held-out loss with long steps, slow learners, slow links, outages and long runs.
+"""Measure the held-out loss with long steps, slow learners, slow links and outages.
 
     python benchmarks/quality/regimes.py --report             # print the tables of the recorded results
     python benchmarks/quality/regimes.py --docs               # run what is missing, then update docs/quality.md
-    python benchmarks/quality/regimes.py --only "^long" --results new.jsonl    # measure some rows again
+    python benchmarks/quality/regimes.py --only "^medium" --results new.jsonl    # measure some rows again
 
 The runs use virtual time, like those of quality.py. Each result is appended to a file, so that an interrupted command
 can be resumed. The merge rule was chosen on seed 0, which the default seeds leave out. Needs gcc.
@@ -18,18 +18,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import torch
-from quality import Results, change_cell, loss_cell, markdown, update_page
+from quality_results import Results, loss_cells, markdown, update_page, with_seeds_of
 from quality_runs import Absence, Setup
-from quality_tasks import TASKS
 
 RESULTS = Path(__file__).with_name("regimes_results.jsonl")
+LEARNING_RATE = 2e-3
 EQUAL = Setup("short", settings={"num_fragments": 4})
 FOUR = replace(EQUAL, step_seconds=(1, 1.03, 1.1, 1.2), jitter=0.05)
 SIXTEEN = replace(FOUR, num_learners=16, step_seconds=FOUR.step_seconds * 4)
 TWO = replace(EQUAL, num_learners=2)
 DATA_PARALLEL = Setup("short", data_parallel=True)
-LONG_BASELINE = Setup("long", data_parallel=True)
-SUBWORD_BASELINE = Setup("subword", data_parallel=True)
 
 # Each row of each table has a run, and the run that it is compared with.
 COMPARISONS = {
@@ -54,14 +52,6 @@ COMPARISONS = {
         "6 that are 8 times slower": (replace(EQUAL, num_learners=8, step_seconds=(1, 1, *[8] * 6)), TWO),
         "2 that are present half of the time": (replace(EQUAL, num_part_time=2), TWO),
     },
-    "long": {
-        "Llama 0.1 M": (Setup("long"), LONG_BASELINE),
-        "The same with `--weight-decay-exponent 0`": (
-            Setup("long", settings={"weight_decay_exponent": 0}),
-            LONG_BASELINE,
-        ),
-        "Llama 1 M, subwords, 20 tokens per parameter": (Setup("subword"), SUBWORD_BASELINE),
-    },
 }
 ABSENCES = {
     f"{label}, {num_intervals} intervals": replace(EQUAL, task="medium", absence=Absence(num_intervals, delays))
@@ -74,54 +64,37 @@ ABSENCES = {
 }
 
 
-def learning_rate(results: Results, setup: Setup) -> float:
-    """Return the rate that is best for data-parallel training, if it was searched, and otherwise the task's."""
-    best = results.best(Setup(setup.task, data_parallel=True))
-    return best[0].lr if best else TASKS[setup.task].first_lr
-
-
 def tables(results: Results) -> dict[str, str]:
     """Return each table as Markdown."""
     rows: dict[str, list[dict[str, str]]] = {name: [] for name in (*COMPARISONS, "absences")}
     for name, comparisons in COMPARISONS.items():
         for label, setups in comparisons.items():
-            ours, theirs = (results.at(setup, learning_rate(results, setup)) for setup in setups)
-            row = {
-                "Run": label,
-                "Change": change_cell(ours, theirs) or "not measured",
-                "Loss": loss_cell(ours),
-                "Baseline": loss_cell(theirs),
-                "Learners per merge": f"{statistics.mean(run.learners_per_merge for run in ours):.1f}" if ours else "-",
-            }
-            rows[name].append(row)
+            ours, theirs = (results.at(setup, LEARNING_RATE) for setup in setups)
+            if with_seeds_of(ours, theirs):
+                per_merge = f"{statistics.mean(run.learners_per_merge for run in ours):.1f}"
+                rows[name].append({"Run": label, **loss_cells(ours, theirs), "Learners per merge": per_merge})
     for label, setup in ABSENCES.items():
-        ours = results.at(setup, learning_rate(results, setup))
-        before = [replace(run, loss=run.best_loss_before) for run in ours]
-        cells = {"Global model": loss_cell(ours), "Best model before": loss_cell(before)}
-        rows["absences"].append({"Run": label, "Change": change_cell(ours, before) or "not measured"} | cells)
-    return {name: markdown(of_table) for name, of_table in rows.items()}
+        if ours := results.at(setup, LEARNING_RATE):
+            before = [replace(run, loss=run.best_loss_before) for run in ours]
+            rows["absences"].append({"Run": label, **loss_cells(ours, before)})
+    return {name: markdown(of_table) for name, of_table in rows.items() if of_table}
 
 
-def run_missing(results: Results, pattern: str, seeds: list[int], lr: float | None = None) -> None:
-    """Run the missing experiments whose name matches ``pattern``, at ``lr`` if it is given."""
+def run_missing(results: Results, pattern: str, seeds: list[int]) -> None:
+    """Run the missing experiments whose name matches ``pattern``."""
     setups = [setup for rows in COMPARISONS.values() for pair in rows.values() for setup in pair]
     setups = [setup for setup in [*setups, *ABSENCES.values()] if re.search(pattern, setup.name)]
     if not setups:
         raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {FOUR.name!r}.")
-    while not lr and SUBWORD_BASELINE in setups and (rates := results.untried_rates(SUBWORD_BASELINE)):
-        results.measure(SUBWORD_BASELINE, rates[0], 0)
     for seed in seeds:
         for setup in setups:
-            results.measure(setup, lr or learning_rate(results, setup), seed)
+            results.measure(setup, LEARNING_RATE, seed)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--only", default="^(?!subword)", metavar="REGEX", help="the setups to run (default: all but `subword`)"
-    )
+    parser.add_argument("--only", default="", metavar="REGEX", help="the setups to run")
     parser.add_argument("--seeds", nargs="+", type=int, default=[3, 4, 5])
-    parser.add_argument("--lr", type=float, help="use this learning rate instead of searching")
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--report", action="store_true", help="do not train")
     parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")
@@ -131,7 +104,7 @@ def main() -> None:
         os.environ.setdefault("HF_DILOCO_KERNELS", "always")  # these runs have enough merges to repay the compilation
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
-        run_missing(results, options.only, options.seeds, options.lr)
+        run_missing(results, options.only, options.seeds)
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
     if options.docs:

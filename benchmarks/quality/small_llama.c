@@ -1,14 +1,16 @@
-// The loss and gradient of a small LlamaForCausalLM. See small_llama.py, which defines LAYERS, HIDDEN, MLP and VOCAB.
+// The loss and gradient of a small Llama or Mixtral. small_llama.py defines LAYERS, HIDDEN, MLP, EXPERTS and VOCAB.
 //
 // A sequence has 32 tokens and an attention head has 32 features. Activations are stored as one row per feature, so that
 // every inner loop runs over the tokens. All functions named *_backward add to the gradients that they are given.
 
+#include <float.h>
 #include <math.h>
 #include <stdint.h>
 #include <string.h>
 
 #define TOKENS 32
 #define HEAD 32
+#define ROUTED (EXPERTS > 1 ? EXPERTS : 0)  // a Llama has one expert and no router
 #define EACH(index, count) for (int index = 0; index < (count); index++)
 
 typedef float Row[TOKENS];
@@ -24,7 +26,7 @@ typedef float Lanes __attribute__((vector_size(NUM_LANES * sizeof(float)), align
 // The fields are in the order of `model.parameters()`.
 typedef struct {
     float query_key_value[3 * HIDDEN * HIDDEN], output[HIDDEN * HIDDEN];
-    float gate_up[2 * MLP * HIDDEN], down[HIDDEN * MLP];
+    float router[ROUTED * HIDDEN], gate_up[EXPERTS][2 * MLP * HIDDEN], down[EXPERTS][HIDDEN * MLP];
     float attention_norm[HIDDEN], mlp_norm[HIDDEN];
 } Layer;
 
@@ -41,8 +43,15 @@ typedef struct {
 typedef struct {
     Norm attention_norm, mlp_norm;
     Row query_key_value[3 * HIDDEN], attention[HIDDEN], attended[HIDDEN];
-    Row gate_up[2 * MLP], sigmoid[MLP], gated[MLP];
+    Row routing[EXPERTS], gate_up[EXPERTS][2 * MLP], sigmoid[EXPERTS][MLP], gated[EXPERTS][MLP];
 } Activations;
+
+typedef struct {
+    Activations layers[LAYERS];
+    Norm norm;
+} Pass;
+
+int pass_bytes(void) { return sizeof(Pass); }
 
 static Row cosines[HEAD / 2], sines[HEAD / 2];
 
@@ -167,41 +176,92 @@ static void attention_backward(Row *d_x, Layer *d_layer, const Layer *layer, Act
     normalize_backward(d_x, d_layer->attention_norm, d_normed, layer->attention_norm, &saved->attention_norm);
 }
 
+// Give each token's two best experts the softmax of their scores, and the others a weight of 0.
+static void route(Row *routing, const float *router, Row *x) {
+    Row scores[EXPERTS] = {0};
+    EACH(e, ROUTED) EACH(i, HIDDEN) EACH(t, TOKENS) scores[e][t] += router[e * HIDDEN + i] * x[i][t];
+    EACH(e, EXPERTS) EACH(t, TOKENS) {
+        int num_better = 0;
+        EACH(other, EXPERTS) num_better += scores[other][t] > scores[e][t];
+        routing[e][t] = num_better < 2 ? scores[e][t] : -1e30f;
+    }
+    softmax(routing, EXPERTS);
+}
+
+static void route_backward(Row *d_x, float *d_router, Row *d_routing, const float *router, Row *routing, Row *x) {
+    Row mean = {0};
+    EACH(e, ROUTED) EACH(t, TOKENS) mean[t] += d_routing[e][t] * routing[e][t];
+    EACH(e, ROUTED) EACH(i, HIDDEN) EACH(t, TOKENS) {
+        float d_score = (d_routing[e][t] - mean[t]) * routing[e][t];
+        d_router[e * HIDDEN + i] += d_score * x[i][t];
+        d_x[i][t] += d_score * router[e * HIDDEN + i];
+    }
+}
+
 static void mlp_forward(Row *x, const Layer *layer, Activations *saved) {
     normalize(&saved->mlp_norm, layer->mlp_norm, x);
-    add_linear(saved->gate_up, layer->gate_up, saved->mlp_norm.output, 2 * MLP, HIDDEN);
-    EACH(i, MLP) EACH(t, TOKENS) {
-        float gate = saved->gate_up[i][t], up = saved->gate_up[MLP + i][t];
-        saved->sigmoid[i][t] = 1 / (1 + expf(fminf(-gate, 40)));
-        saved->gated[i][t] = gate * saved->sigmoid[i][t] * up;
+    route(saved->routing, layer->router, saved->mlp_norm.output);
+    EACH(e, EXPERTS) {
+        add_linear(saved->gate_up[e], layer->gate_up[e], saved->mlp_norm.output, 2 * MLP, HIDDEN);
+        EACH(i, MLP) EACH(t, TOKENS) {
+            float gate = saved->gate_up[e][i][t], up = saved->gate_up[e][MLP + i][t];
+            saved->sigmoid[e][i][t] = 1 / (1 + expf(fminf(-gate, 40)));
+            saved->gated[e][i][t] = gate * saved->sigmoid[e][i][t] * up * saved->routing[e][t];
+        }
+        add_linear(x, layer->down[e], saved->gated[e], HIDDEN, MLP);
     }
-    add_linear(x, layer->down, saved->gated, HIDDEN, MLP);
 }
 
 static void mlp_backward(Row *d_x, Layer *d_layer, const Layer *layer, Activations *saved) {
-    _Alignas(64) Row d_gated[MLP] = {0}, d_gate_up[2 * MLP], d_normed[HIDDEN] = {0};
-    linear_backward(d_gated, d_layer->down, d_x, layer->down, saved->gated, HIDDEN, MLP);
-    EACH(i, MLP) EACH(t, TOKENS) {
-        float gate = saved->gate_up[i][t], up = saved->gate_up[MLP + i][t], sigmoid = saved->sigmoid[i][t];
-        d_gate_up[i][t] = d_gated[i][t] * up * sigmoid * (1 + gate * (1 - sigmoid));
-        d_gate_up[MLP + i][t] = d_gated[i][t] * gate * sigmoid;
+    _Alignas(64) Row d_normed[HIDDEN] = {0}, d_routing[EXPERTS] = {0};
+    Row *normed = saved->mlp_norm.output;
+    EACH(e, EXPERTS) {
+        _Alignas(64) Row d_gated[MLP] = {0}, d_gate_up[2 * MLP];
+        linear_backward(d_gated, d_layer->down[e], d_x, layer->down[e], saved->gated[e], HIDDEN, MLP);
+        EACH(i, MLP) EACH(t, TOKENS) {
+            float gate = saved->gate_up[e][i][t], up = saved->gate_up[e][MLP + i][t], sigmoid = saved->sigmoid[e][i][t];
+            float d_product = d_gated[i][t] * saved->routing[e][t];
+            d_routing[e][t] += d_gated[i][t] * gate * sigmoid * up;
+            d_gate_up[i][t] = d_product * up * sigmoid * (1 + gate * (1 - sigmoid));
+            d_gate_up[MLP + i][t] = d_product * gate * sigmoid;
+        }
+        linear_backward(d_normed, d_layer->gate_up[e], d_gate_up, layer->gate_up[e], normed, 2 * MLP, HIDDEN);
     }
-    linear_backward(d_normed, d_layer->gate_up, d_gate_up, layer->gate_up, saved->mlp_norm.output, 2 * MLP, HIDDEN);
+    route_backward(d_normed, d_layer->router, d_routing, layer->router, saved->routing, normed);
     normalize_backward(d_x, d_layer->mlp_norm, d_normed, layer->mlp_norm, &saved->mlp_norm);
+}
+
+// Compute the logits of one sequence.
+void forward(Row *logits, Pass *saved, const Model *model, const int64_t *inputs) {
+    _Alignas(64) Row x[HIDDEN];
+    memset(saved, 0, sizeof *saved);
+    memset(logits, 0, VOCAB * sizeof(Row));
+    EACH(t, TOKENS) EACH(i, HIDDEN) x[i][t] = model->embedding[inputs[t]][i];
+    EACH(index, LAYERS) {
+        attention_forward(x, &model->layers[index], &saved->layers[index]);
+        mlp_forward(x, &model->layers[index], &saved->layers[index]);
+    }
+    normalize(&saved->norm, model->norm, x);
+    add_linear(logits, model->head, saved->norm.output, VOCAB, HIDDEN);
+}
+
+// Add the gradient of one sequence to `d_model`.
+void backward(Model *d_model, Row *d_logits, Pass *saved, const Model *model, const int64_t *inputs) {
+    _Alignas(64) Row d_normed[HIDDEN] = {0}, d_x[HIDDEN] = {0};
+    linear_backward(d_normed, d_model->head, d_logits, model->head, saved->norm.output, VOCAB, HIDDEN);
+    normalize_backward(d_x, d_model->norm, d_normed, model->norm, &saved->norm);
+    for (int index = LAYERS - 1; index >= 0; index--) {
+        mlp_backward(d_x, &d_model->layers[index], &model->layers[index], &saved->layers[index]);
+        attention_backward(d_x, &d_model->layers[index], &model->layers[index], &saved->layers[index]);
+    }
+    EACH(t, TOKENS) EACH(i, HIDDEN) d_model->embedding[inputs[t]][i] += d_x[i][t];
 }
 
 // Return the summed loss of one sequence. Unless `d_model` is null, add `scale` times its gradient to it.
 static float sequence_loss(Model *d_model, const Model *model, const int64_t *inputs, const int64_t *targets, float scale) {
-    _Alignas(64) Activations saved[LAYERS] = {0};
-    _Alignas(64) Row x[HIDDEN], predicted[VOCAB] = {0}, d_normed[HIDDEN] = {0}, d_x[HIDDEN] = {0};
-    _Alignas(64) Norm norm;
-    EACH(t, TOKENS) EACH(i, HIDDEN) x[i][t] = model->embedding[inputs[t]][i];
-    EACH(index, LAYERS) {
-        attention_forward(x, &model->layers[index], &saved[index]);
-        mlp_forward(x, &model->layers[index], &saved[index]);
-    }
-    normalize(&norm, model->norm, x);
-    add_linear(predicted, model->head, norm.output, VOCAB, HIDDEN);
+    _Alignas(64) Pass saved;
+    _Alignas(64) Row predicted[VOCAB];
+    forward(predicted, &saved, model, inputs);
     softmax(predicted, VOCAB);
     float loss = 0;
     EACH(t, TOKENS) loss -= logf(predicted[targets[t]][t]);
@@ -210,13 +270,7 @@ static float sequence_loss(Model *d_model, const Model *model, const int64_t *in
     Row *d_logits = predicted;
     EACH(t, TOKENS) d_logits[targets[t]][t] -= 1;
     EACH(i, VOCAB) EACH(t, TOKENS) d_logits[i][t] *= scale;
-    linear_backward(d_normed, d_model->head, d_logits, model->head, norm.output, VOCAB, HIDDEN);
-    normalize_backward(d_x, d_model->norm, d_normed, model->norm, &norm);
-    for (int index = LAYERS - 1; index >= 0; index--) {
-        mlp_backward(d_x, &d_model->layers[index], &model->layers[index], &saved[index]);
-        attention_backward(d_x, &d_model->layers[index], &model->layers[index], &saved[index]);
-    }
-    EACH(t, TOKENS) EACH(i, HIDDEN) d_model->embedding[inputs[t]][i] += d_x[i][t];
+    backward(d_model, d_logits, &saved, model, inputs);
     return loss;
 }
 
@@ -241,6 +295,7 @@ void adamw(float *restrict weights, const float *restrict gradient, float *restr
         float clipped = clip * gradient[i];
         mean[i] += 0.1f * (clipped - mean[i]);
         variance[i] += 0.001f * (clipped * clipped - variance[i]);
-        weights[i] -= lr * weight_decay * weights[i] + rate * mean[i] / (sqrtf(variance[i]) * correction + 1e-8f);
+        float deviation = sqrtf(fmaxf(variance[i], FLT_MIN));  // the fast root of a denormal number is not finite
+        weights[i] -= lr * weight_decay * weights[i] + rate * mean[i] / (deviation * correction + 1e-8f);
     }
 }

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import subprocess
 import tempfile
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -30,11 +31,18 @@ def _compile(**sizes: int) -> ctypes.CDLL:
     library.batch_loss.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int]
     library.batch_loss.restype = ctypes.c_double
     library.adamw.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int, ctypes.c_float, ctypes.c_float]
+    library.forward.argtypes = [ctypes.c_void_p] * 4
+    library.backward.argtypes = [ctypes.c_void_p] * 5
     return library
 
 
+@cache
+def _activations(library: ctypes.CDLL, num_sequences: int) -> list[Tensor]:
+    return [torch.empty(library.pass_bytes(), dtype=torch.uint8) for _ in range(num_sequences)]
+
+
 class SmallLlama:
-    """Turns the parameters of a ``LlamaForCausalLM`` and their gradients into views of ``flat`` and ``flat.grad``."""
+    """Turns the parameters of a Llama or Mixtral and their gradients into views of ``flat`` and ``flat.grad``."""
 
     def __init__(self, model: nn.Module) -> None:
         config = model.config
@@ -42,8 +50,10 @@ class SmallLlama:
             LAYERS=config.num_hidden_layers,
             HIDDEN=config.hidden_size,
             MLP=config.intermediate_size,
+            EXPERTS=getattr(config, "num_local_experts", 1),
             VOCAB=config.vocab_size,
         )
+        self._vocab_size = config.vocab_size
         weights = list(model.parameters())
         self.flat = nn.utils.parameters_to_vector(weights).detach()
         self.flat.grad = torch.zeros_like(self.flat)
@@ -63,6 +73,27 @@ class SmallLlama:
         return self._library.batch_loss(
             gradient, self.flat.data_ptr(), inputs.data_ptr(), targets.data_ptr(), len(inputs)
         )
+
+    def logits(self, inputs: Tensor) -> Tensor:
+        """Return logits of shape (sequences, vocabulary, 32)."""
+        return self._forward(inputs.contiguous(), _activations(self._library, 1) * len(inputs))
+
+    def backward(self, inputs: Tensor, loss_of_logits: Callable[[Tensor], Tensor]) -> None:
+        """Overwrite the gradients with those of any function of :meth:`logits`."""
+        inputs = inputs.contiguous()
+        saved = _activations(self._library, len(inputs))
+        logits = self._forward(inputs, saved).requires_grad_()
+        loss_of_logits(logits).backward()
+        self.flat.grad.zero_()
+        for gradient, activations, tokens in zip(logits.grad.contiguous(), saved, inputs, strict=True):
+            self._library.backward(*map(Tensor.data_ptr, (self.flat.grad, gradient, activations, self.flat, tokens)))
+
+    def _forward(self, inputs: Tensor, saved: list[Tensor]) -> Tensor:
+        assert inputs.shape == (len(saved), 32)
+        logits = torch.empty(len(inputs), self._vocab_size, 32)
+        for out, activations, tokens in zip(logits, saved, inputs, strict=True):
+            self._library.forward(*map(Tensor.data_ptr, (out, activations, self.flat, tokens)))
+        return logits
 
     def adamw_step(self, lr: float, weight_decay: float) -> None:
         """Clip the gradient and update the parameters."""

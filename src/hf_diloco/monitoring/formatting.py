@@ -20,7 +20,7 @@ _MAX_NAMES = 4
 _MAX_COLUMNS = 120
 _MAX_HOST_COLUMNS = 12
 MISSING = "-"
-_MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help (docs/quality.md)
+_MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help
 _BARS = "▁▂▃▄▅▆▇█"
 _BOTTLENECKS: dict[str | None, str] = {
     "cpu": "limited by the syncer's CPU: add cores or --syncer-shards, or resume with a higher --sync-every",

@@ -1,0 +1,107 @@
+"""Stores the runs of the quality benchmarks, and formats them as the tables of docs/quality.md."""
+
+from __future__ import annotations
+
+import gc
+import json
+import math
+import re
+import statistics
+from dataclasses import asdict
+from pathlib import Path
+
+from quality_runs import Result, Setup, train
+from quality_tasks import TASKS
+
+PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
+SEARCH_SEED = 0  # chooses learning rates and defaults, so the tables leave it out
+
+
+class Results:
+    """Stores the results of training runs in a JSON Lines file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._all = [Result(**json.loads(line)) for line in path.read_text().splitlines()] if path.exists() else []
+
+    def measure(self, setup: Setup, lr: float, seed: int) -> None:
+        """Train and record a run, unless it is recorded already."""
+        if any((run.setup, run.lr, run.seed) == (setup.name, lr, seed) for run in self._all):
+            return
+        self._all.append(train(setup, lr, seed))
+        print(self._all[-1], flush=True)
+        with self._path.open("a") as file:
+            file.write(_line(self._all[-1]))
+        gc.collect()
+
+    def discard(self, setups: list[Setup]) -> None:
+        """Remove the runs of these setups from the file."""
+        names = {setup.name for setup in setups}
+        self._all = [run for run in self._all if run.setup not in names]
+        self._path.write_text("".join(map(_line, self._all)))
+
+    def at(self, setup: Setup, lr: float) -> list[Result]:
+        """Return the runs at a learning rate, except for that of the search."""
+        return [run for run in self._all if (run.setup, run.lr) == (setup.name, lr) and run.seed != SEARCH_SEED]
+
+    def searched(self, setup: Setup) -> dict[float, float]:
+        """Return the loss at each learning rate that the search has tried."""
+        return {run.lr: run.loss for run in self._all if (run.setup, run.seed) == (setup.name, SEARCH_SEED)}
+
+    def best_rate(self, setup: Setup) -> float:
+        """Return the learning rate with the lowest loss, or the task's first one if none was tried."""
+        losses = {lr: loss for lr, loss in self.searched(setup).items() if math.isfinite(loss)}
+        return min(losses, key=losses.get, default=TASKS[setup.task].first_lr)
+
+    def untried_rates(self, setup: Setup) -> list[float]:
+        """Return the learning rates that still need to be tried to confirm that the best one is a local optimum."""
+        best = self.best_rate(setup)
+        return [lr for lr in (best, best * 2, best / 2) if lr not in self.searched(setup)]
+
+    def search(self, setup: Setup) -> None:
+        """Halve and double the learning rate until both neighbors of the best one are worse."""
+        while rates := self.untried_rates(setup):
+            self.measure(setup, rates[0], SEARCH_SEED)
+
+
+def _line(run: Result) -> str:
+    return json.dumps({name: value for name, value in asdict(run).items() if value is not None}) + "\n"
+
+
+def with_seeds_of(runs: list[Result], others: list[Result]) -> list[Result]:
+    """Return the runs whose seed also occurs in ``others``."""
+    return [run for run in runs if run.seed in {other.seed for other in others}]
+
+
+def mean_loss(runs: list[Result]) -> float:
+    return statistics.mean(run.loss for run in runs)
+
+
+def loss_change(runs: list[Result], baseline: list[Result]) -> float:
+    """Return the relative change in the mean loss, over the seeds that both were run with."""
+    return mean_loss(with_seeds_of(runs, baseline)) / mean_loss(with_seeds_of(baseline, runs)) - 1
+
+
+def loss_cells(runs: list[Result], baseline: list[Result]) -> dict[str, str]:
+    """Format a comparison of two losses."""
+    runs, baseline = with_seeds_of(runs, baseline), with_seeds_of(baseline, runs)
+    return {
+        "Baseline": f"{mean_loss(baseline):.3f}",
+        "Loss": f"{mean_loss(runs):.3f}",
+        "Change": f"{100 * loss_change(runs, baseline):+.1f} %",
+        "Seeds": str(len(runs)),
+    }
+
+
+def markdown(rows: list[dict[str, str]]) -> str:
+    if not rows:
+        return ""
+    lines = [list(rows[0]), ["---"] + ["--:"] * (len(rows[0]) - 1), *(row.values() for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def update_page(rendered: dict[str, str]) -> None:
+    """Replace the given tables in docs/quality.md."""
+    marked = re.compile(rf"<!-- table: ({'|'.join(rendered)}) -->\n(\|.*\n)*")
+    page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", PAGE.read_text("utf-8"))
+    PAGE.write_text(page, "utf-8")
