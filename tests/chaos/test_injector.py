@@ -73,7 +73,8 @@ def test_injector_kills_only_the_target_process(
     injector = FaultInjector([Fault(kind, target, 1, seconds=20)], lambda: running, tmp_path, logged.append)
     injector.poll()
     wait_until(lambda: killed(running) == hit, f"{kind}:{target} to hit {hit}")
-    assert logged[0].startswith(f"Fault: {kind}:{target}")
+    shown = {"courier": "rpc_client", "gateway": "rpc_server", "door": "listener"}.get(target, target)
+    assert logged[0].startswith(f"Fault: {kind}:{shown}")
     network = tmp_path / "learner-1"
     assert kind != "late" or network.read_text() == "cut"
     injector.end()

@@ -148,7 +148,7 @@ def _serve(
     extend: bool = False,
     skip_data: bool = False,
     *,
-    epochs: float | None,
+    epochs: float | None = None,
     on_loaded: Callable[[], None],
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
