@@ -343,7 +343,7 @@ class Membership:
             position = f"{progress:.0%} of the run's tokens"
             remedy = "To train all tokens, raise the script's number of steps."
         else:
-            progress = learner.global_step / max(learner.total_steps, 1)
+            progress = learner.global_step / learner.total_steps if learner.total_steps else 1.0
             position = f"step {learner.global_step} of {learner.total_steps}"
             remedy = (
                 f"To train all steps, set max_steps={learner.total_steps} for Trainer, or put the whole epoch loop "
