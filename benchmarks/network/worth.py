@@ -4,7 +4,7 @@ The learners pre-train the small Llama of the quality benchmark in virtual time.
 that it needs to upload the model in bf16, and downloads five times as fast. *Worth* is the number of data-parallel
 machines that reach the same held-out loss in as many steps. The best fixed setting is chosen on a seed of its own.
 
-A run takes about 30 CPU seconds and needs `apt-get install dict-gcide`. Results are stored and never computed twice,
+A run takes about 45 CPU seconds and needs `apt-get install dict-gcide`. Results are stored and never computed twice,
 so delete them after a change of the algorithm.
 
     python benchmarks/network/worth.py
@@ -35,7 +35,7 @@ LEARNING_RATE = 4e-3
 NUM_FRAGMENTS = 4
 SEARCH_SEED = 0
 NUM_MACHINES = (1, 2, 3, 4)
-# For each link, the two most promising formats, at about the shortest interval that the link sustains.
+# For each link, the two most promising formats in that order, at about the shortest interval that the link sustains.
 FIXED: dict[int, list[dict[str, Any]]] = {
     10: [{"wire_format": "bf16"}, {"wire_format": "int8", "sync_every": 12}],
     60: [{"wire_format": "int4", "sync_every": 18}, {"wire_format": "int8", "sync_every": 34}],
@@ -126,7 +126,7 @@ def worth(loss: float, data_parallel: Sequence[float]) -> str:
     return f"{np.exp(np.interp(loss, data_parallel[::-1], np.log(NUM_MACHINES[::-1]))):.1f}"
 
 
-def row(results: Results, links: Sequence[int], seeds: Sequence[int]) -> str:
+def row(results: Results, links: Sequence[int], seeds: Sequence[int], *, searches: bool = True) -> str:
     """Compare equal links with their best fixed setting, and a mix with its fastest learners alone."""
     loss = results.mean(links, seeds)
     fastest = [link for link in links if link == min(links)]
@@ -134,11 +134,14 @@ def row(results: Results, links: Sequence[int], seeds: Sequence[int]) -> str:
         label, reference = f"{_named(fastest)} alone", results.mean(fastest, seeds)
     else:
         candidates = FIXED.get(links[0], [{"wire_format": "bf16"}])
-        best = min(candidates, key=lambda settings: results.mean(links, [SEARCH_SEED], **settings))
+        best = candidates[0]
+        if searches:
+            best = min(candidates, key=lambda settings: results.mean(links, [SEARCH_SEED], **settings))
         label, reference = f"`{_flags(best)}`", results.mean(links, seeds, **best)
     machines = worth(loss, [results.mean(num_machines, seeds) for num_machines in NUM_MACHINES])
     merged = results.mean(links, seeds, "merged")
-    return f"| {_named(links)} | {loss:.3f} | {machines} | {merged:.0%} | {label} | {loss / reference - 1:+.1%} |"
+    change = loss / reference - 1
+    return f"| {_named(links)} | {len(seeds)} | {loss:.3f} | {machines} | {merged:.0%} | {label} | {change:+.1%} |"
 
 
 def main() -> None:
@@ -146,16 +149,17 @@ def main() -> None:
     parser.add_argument("--links", nargs="+", type=lambda text: [int(link) for link in text.split(",")])
     parser.add_argument("--download-factor", type=float, default=5.0)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--no-search", action="store_true", help="compare with the first fixed setting only")
     parser.add_argument("--task", choices=TASKS, default="english")
     parser.add_argument("--results", type=Path, default=Path(__file__).with_name("worth_results.jsonl"))
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     results = Results(arguments.results, arguments.task, arguments.download_factor)
-    print("| Upload in steps | Loss | Worth | Tokens merged | Compared with | Change in loss |")
-    print("|---|--:|--:|--:|---|--:|")
+    print("| Upload in steps | Seeds | Loss | Worth | Tokens merged | Compared with | Change in loss |")
+    print("|---|--:|--:|--:|--:|---|--:|")
     for links in arguments.links or ROWS:
-        print(row(results, links, arguments.seeds), flush=True)
+        print(row(results, links, arguments.seeds, searches=not arguments.no_search), flush=True)
 
 
 if __name__ == "__main__":
