@@ -161,6 +161,7 @@ class _FinishedRun:
         may_be_negative = torch.zeros(len(self._fragments), NUM_MARKS, dtype=torch.bool)
         # An int2 download defers small marks to a later merge, and a restart of the syncer forgets them.
         may_be_deferred: list[set[int]] = [set() for _ in self._fragments]
+        has_restarted = any(isinstance(event, events.Recovered | events.ShardRestored) for event in self._tape)
         for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
@@ -174,7 +175,7 @@ class _FinishedRun:
                     marks = set(sorted(own)[-update.steps :])
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
                 self._marks[merge.fragment_index].update(marks)
-                if merge.formats is not None and merge.formats.download == "int2":
+                if has_restarted and merge.formats is not None and merge.formats.download == "int2":
                     may_be_deferred[merge.fragment_index] |= marks
         for index, (counts, values) in enumerate(zip(self._marks, self._fragments, strict=True)):
             twice = sorted(mark for mark, times in counts.items() if times > 1)
