@@ -29,7 +29,7 @@ def test_default_settings_keep_the_progress_of_plain_training(benchmark, base, m
         process = Process(command, log, benchmark.ENVIRONMENT, directory=base.parent, forks=True)
         assert process.wait() == 0, process.tail()
 
-    ours, plain = benchmark.progress(method, base, seed=1, run=run)
+    ours, plain = benchmark.progress(method, base, seed=11, run=run)
     print(f"{method}: {ours:.4f} against {plain:.4f}")
     assert plain > min_progress
     # The benchmark requires 0.9 of a mean. In a single run, timing decides the merges and the order of the data.

@@ -49,9 +49,10 @@ class Results:
         return {run.lr: run.loss for run in self._all if (run.setup, run.seed) == (setup.name, SEARCH_SEED)}
 
     def best_rate(self, setup: Setup) -> float:
-        """Return the learning rate with the lowest loss, or the task's first one if none was tried."""
+        """Return the learning rate with the lowest loss. Before a search, it is that of any run, or the task's."""
         losses = {lr: loss for lr, loss in self.searched(setup).items() if math.isfinite(loss)}
-        return min(losses, key=losses.get, default=TASKS[setup.task].first_lr)
+        first = next((run.lr for run in self._all if run.setup == setup.name), TASKS[setup.task].first_lr)
+        return min(losses, key=losses.get, default=first)
 
     def untried_rates(self, setup: Setup) -> list[float]:
         """Return the learning rates that still need to be tried to confirm that the best one is a local optimum."""
