@@ -11,6 +11,8 @@ from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig
 def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> None:
     """Pass a summary of the algorithm to ``message``, and a notice if one setting has changed others."""
     message(f"Algorithm: {_merges(config)}; {_outer_optimizer(config)}; {_transfers(config)}.")
+    if config.lr_scale != 1:
+        message(f"The learning rate of all learners is multiplied by {config.lr_scale:g} (--lr-scale).")
     given = given_settings(config)
     causes = [_flag(name) for name in OUTER_SETTINGS if given.get(name) is not None]
     implied = [f"{_flag(name)} {value}" for name, value in implied_settings(config).items()]

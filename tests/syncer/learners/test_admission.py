@@ -15,7 +15,7 @@ from hf_diloco.protocol.messages import Hello
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.history.extension import check_unit
-from hf_diloco.syncer.learners.admission import check_learner, difference_warning, stretch_of
+from hf_diloco.syncer.learners.admission import Difference, check_learner, difference_warning, stretch_of
 
 pytestmark = pytest.mark.fast
 
@@ -98,3 +98,9 @@ def test_length_keeps_its_unit():
 def test_former_method_still_checks_a_learner():
     with pytest.warns(DeprecationWarning, match="is deprecated"):
         assert "5 steps" in RunSpec.from_first(SyncerConfig(), 0, hello()).objection(hello(5))
+
+
+def test_warning_about_the_rate_names_the_scale_in_effect():
+    difference = Difference("peak learning rate", "0.005", "0.001", is_adopted=True)
+    assert "uses the run's. --lr-scale then multiplies it by 0.5." in difference_warning(1, difference, 0.5)
+    assert "multiplies" not in difference_warning(1, difference)

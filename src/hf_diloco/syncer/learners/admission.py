@@ -102,7 +102,7 @@ def _listed(values: tuple[float, ...]) -> str:
     return " and ".join(f"{value:g}" for value in values if value) or "0"
 
 
-def difference_warning(learner_id: int, difference: Difference) -> str:
+def difference_warning(learner_id: int, difference: Difference, lr_scale: float = 1.0) -> str:
     """Describe a difference, what follows from it, and the remedy."""
     text = f"The {difference.name} of learner {learner_id} is {difference.own}, but the run's is {difference.shared}. "
     if difference.is_adopted:
@@ -110,6 +110,8 @@ def difference_warning(learner_id: int, difference: Difference) -> str:
     else:
         text += "The learner keeps its own. Unless that is intended, restart it with the run's."
     if difference.name == "peak learning rate":
+        if lr_scale != 1:
+            text += f" --lr-scale then multiplies it by {lr_scale:g}."
         text += " To change the rate of all learners, resume the run with --lr-scale FACTOR."
     return text
 

@@ -75,7 +75,8 @@ class SharedProgress:
             warnings = [change_warning(learner_id, difference) for difference in admission.differences]
         else:
             adaptation = admission.adaptation
-            warnings = [difference_warning(learner_id, difference) for difference in admission.differences]
+            lr_scale = self._run_spec.config.lr_scale
+            warnings = [difference_warning(learner_id, difference, lr_scale) for difference in admission.differences]
         is_first = hello.incarnation == self._run_spec.hello.incarnation
         if is_first and hello.resumed_at and self._run_spec.config.total_tokens:
             warnings.append(
