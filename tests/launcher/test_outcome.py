@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_diloco.launcher.outcome import RunResult, progress_lines
+from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.storage.status_file import LearnerStatus, Status
 
 pytestmark = pytest.mark.fast
@@ -14,3 +14,11 @@ def test_last_training_loss_is_that_of_the_learners_in_the_last_merge(last_parti
     status = Status(merges=9, learners=learners, last_participants=last_participants)
     result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
     assert progress_lines(result, status, 0)[1].endswith(f"last training loss {expected}")
+
+
+@pytest.mark.parametrize(("num_merged", "is_short"), [(41, True), (102, False)])
+def test_run_by_tokens_reports_a_shortfall_even_at_its_estimated_last_step(num_merged, is_short):
+    learner = LearnerStatus(learner_id=0, tokens_trained=num_merged, tokens_merged=num_merged)
+    status = Status(learners=[learner], outer_step=13, total_steps=13, total_tokens=104)
+    result = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
+    assert (f"with {num_merged} of 104 tokens merged" in " ".join(caveats(result, status, []))) is is_short

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, num_skipped, shorter, steps, tokens_line
 from hf_diloco.monitoring.waste import waste_warnings
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.status_file import Status
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
@@ -81,6 +82,13 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]
     if left and not result.local_saves:
         lines.append(f"{_learners(left)} left early. A model that the script saved there holds local parameters.")
+    # The last step of a run by tokens is an estimate, which does not know of the work that is lost at the end.
+    if status.total_tokens and status.tokens.merged < (1 - LENGTH_TOLERANCE) * status.total_tokens:
+        lines.append(
+            f"Training ended before the last step, with {count(status.tokens.merged)} of {count(status.total_tokens)} "
+            "tokens merged: work was lost, the data ran out or a learner stopped early. See the logs."
+        )
+        return lines
     has_ended_early = status.outer_step < (status.total_steps or 0)
     if has_ended_early:
         lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
