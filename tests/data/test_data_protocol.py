@@ -109,6 +109,13 @@ def test_late_learner_keeps_the_position_of_its_static_shard():
     assert [one.num_trained for one in world.data.coverage()] == [40, 41]
 
 
+@pytest.mark.parametrize(("is_undone", "num_trained"), [(False, 40), (True, 0)])
+def test_position_of_a_checkpoint_counts_unless_it_was_rolled_back(is_undone, num_trained):
+    world = World(DataSpec("data", "random", 100, BATCH, num_epochs=1))
+    world.data.join(0, hello("new", world.spec._replace(start=40)), has_started=False, is_undone=is_undone)
+    assert [one.num_trained for one in world.data.coverage()] == [num_trained]
+
+
 def test_coverage_is_unknown_once_learners_disagree_on_the_data():
     world = make_world(speeds=(0.25, 0.25))
     world.run(until=2)

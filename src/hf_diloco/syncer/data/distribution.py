@@ -93,15 +93,19 @@ class Distribution:
         known = None if spec is None else self._ledger.state.datasets.get(self._as_stored(spec).dataset)
         return None if known is None else known.spec.num_epochs
 
-    def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool) -> DataPlan | None:
-        """Register a learner and return its data plan, or ``None`` if it does not use data distribution."""
+    def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_undone: bool = False) -> DataPlan | None:
+        """Register a learner and return its data plan, or ``None`` if it does not use data distribution.
+
+        ``is_undone`` means that a rollback has discarded the learner's checkpoint, so its position does not count.
+        """
         if hello.data is None or self._run_spec.hello.data is None:
             return None
         # A run that starts from checkpoints learns the position in each partition from its first reader.
         is_new = learner_id not in self._ledger.state.readers
         keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
         spec = self._as_stored(hello.data)._replace(
-            num_epochs=self._run_spec.num_epochs and hello.data.num_epochs, start=hello.data.start if keeps_start else 0
+            num_epochs=self._run_spec.num_epochs and hello.data.num_epochs,
+            start=hello.data.start if keeps_start and not is_undone else 0,
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
