@@ -99,7 +99,7 @@ def check_refusals(mesh, group):
         "unsupported placements ._Strided": model_of(weight=DTensor.from_local(torch.ones(2), mesh, [PACKED[0]] * 2)),
     }
     for message, model in cases.items():
-        with pytest.raises(UnsupportedError, match=f"{message}.*use DDP, FSDP2, DeepSpeed ZeRO, or tensor and expert"):
+        with pytest.raises(UnsupportedError, match=f"{message}.*use DDP, FSDP2, DeepSpeed ZeRO, context parallelism"):
             ModelParameters(model, group)
 
 
