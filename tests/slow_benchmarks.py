@@ -164,3 +164,16 @@ def test_long_join_downloads_each_fragment_once(tmp_path):
     assert num_intervals == pytest.approx(4, abs=0.2)
     assert rate >= 0.8
     assert num_downloads == 1
+
+
+def test_worth_benchmark_reports_stored_runs(tmp_path):
+    output = run_benchmark("worth.py --links 10,10,260,260 --no-search", tmp_path)
+    num_seeds, loss = figures(output, r"10, 10, 260, 260 \| # \| #")
+    assert num_seeds == 3
+    assert 0 < loss < UNTRAINED_LOSS
+
+
+def test_slow_learner_benchmark_runs(tmp_path):
+    output = run_benchmark("slow_learner.py new --steps 200", tmp_path, may_miss_target=True)
+    for learner_id in range(3):
+        assert figures(output, rf"learner {learner_id}: \d+ steps, #% of the tokens merged")[0] >= 97
