@@ -554,7 +554,7 @@ class RunCoordinator:
         if self.rounds.phase == "saving":
             self.state.reset_to_published()
             self.ledger.end()
-            self.progress.end()
+            self.progress.end(self.checkpointer.latest_step())
             self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
         self.overlap.measure()

@@ -13,7 +13,7 @@ from torch import Tensor
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import events
-from hf_diloco.storage.checkpoint import load_tensors
+from hf_diloco.storage.checkpoint import checkpoints_by_step, load_tensors
 from hf_diloco.storage.fragment_files import RemoteFragment, fragment_path
 from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.global_model.state import GlobalState
@@ -113,6 +113,11 @@ class Checkpointer:
                 )
                 return None
             retry_at = time.monotonic() + _COLLECT_RETRY_SECONDS
+
+    def latest_step(self) -> int:
+        """Return the step of the latest checkpoint, or 0 if there is none."""
+        path = self._shards.checkpoint
+        return 0 if path is None else max(checkpoints_by_step(path.parent), default=0)
 
     def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
         """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""

@@ -130,10 +130,14 @@ class SharedProgress:
         if total_tokens and (tokens_per_step := self._schedules.tokens_per_global_step(now)):
             self._set_steps_left(math.ceil((1 - share) * total_tokens / tokens_per_step))
 
-    def end(self) -> None:
-        """Replace the estimated last step of a run that has trained its tokens with the actual one."""
+    def end(self, checkpoint_step: int) -> None:
+        """Replace the estimated last step of a run that has trained its tokens with the actual one.
+
+        The final merges are numbered after the last step. If the latest checkpoint already has their number, the run
+        ends there, because the final checkpoint must not sort before another.
+        """
         if self._share_of_tokens(time.monotonic()) >= 1 - LENGTH_TOLERANCE:
-            self._set_steps_left(-1)  # the final merges are numbered after the last step
+            self._set_steps_left(-1 if checkpoint_step < self._rounds.outer_step else 0)
 
     def _set_steps_left(self, num_steps: int) -> None:
         total_steps = max(self._rounds.outer_step + num_steps, 1)
