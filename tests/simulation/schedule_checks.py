@@ -63,15 +63,11 @@ def _check_positions_by_work(world: World) -> None:
     lag_steps = _MAX_LAG_STEPS + _MAX_LAG_SECONDS / world.scenario.step_seconds
     tolerance = lag_steps * len(world.main.learners) / len(world.steps)
     reached = 0.0
-    missed_before: dict[int, int] = defaultdict(int)  # by process, at its previous step
     for number, step in enumerate(world.steps):
         position = step.rates.position
-        # The syncer answers the report of the first step after an evaluation, so the third one has the new progress.
-        max_lag = tolerance + (step.num_missed + missed_before[step.pid]) / len(world.steps)
-        missed_before[step.pid] = step.num_missed
-        expect(position >= reached - max_lag, f"schedule: {step} follows one at {reached:.2f}")
+        expect(position >= reached - tolerance, f"schedule: {step} follows one at {reached:.2f}")
         reached = max(reached, position)
         if not world.scenario.has_second_corpus:  # which slows the schedule down when it arrives
             share = number / len(world.steps)
-            expect(-max_lag <= position - share <= tolerance, f"schedule: {step} follows {share:.0%} of the work")
+            expect(abs(position - share) <= tolerance, f"schedule: {step} follows {share:.0%} of the work")
     expect(reached >= 1 - tolerance, f"schedule: it ends at {reached:.2f}")

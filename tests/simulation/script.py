@@ -54,7 +54,6 @@ class Step(NamedTuple):
     examples: list[int]
     epoch: int
     rates: Rates
-    num_missed: int  # steps of other learners during an evaluation just before this one
 
 
 @dataclass
@@ -106,7 +105,6 @@ class Script:
         membership._memberships.clear()  # a real process would have these to itself
         joining._ended_at.clear()
         self.final_model = None
-        self._num_missed = 0
         model, state = self._load()
         saved = saved_position(state)
         peak = 3.0**self.learner_id if self.scenario.has_other_arguments else 1.0
@@ -190,15 +188,12 @@ class Script:
             model(torch.tensor(examples), len(self.steps), math.nan if self.num_faulty_steps else 1.0)
         self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
         self.marks.append(len(self.steps))
-        self.steps.append(Step(current_process().pid, examples, epoch, rates, self._num_missed))
-        self._num_missed = 0
+        self.steps.append(Step(current_process().pid, examples, epoch, rates))
 
     def _evaluate(self, member: membership.Membership) -> tuple[float, float]:
-        num_before = len(self.steps)
         for _ in range(scheduler.rng.choice([1, 4, 30])):
             scheduler.sleep(self.step_seconds / 2)
             member.heartbeat.beat()
-        self._num_missed = len(self.steps) - num_before
         return 1.0, 1.0
 
     def _load(self) -> tuple[Marks, TrainerState]:
