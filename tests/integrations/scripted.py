@@ -117,6 +117,9 @@ class ScriptedLearner:
     def evaluates(self):
         return False
 
+    def catch_up(self):
+        return False
+
     def report_alive(self):
         pass
 

@@ -67,6 +67,14 @@ def test_progress_is_sent_only_if_the_learner_would_mispredict_it():
     assert apply(schedules, 0.3).progress == 0.3, "work was lost"
 
 
+def test_progress_is_announced_to_a_learner_that_pauses():
+    members, schedules = start()
+    add_learners(members, 1, 1)
+    assert schedules.take_paused(0.1, 1.5) == []
+    assert schedules.take_paused(0.2, 3.0) == [0]
+    assert schedules.take_paused(0.2001, 4.0) == []
+
+
 @pytest.mark.parametrize(("share", "ends_at"), [(0.1, 3600), (0.99, 11)])
 def test_incomplete_run_waits_for_a_learner_that_restarts(share, ends_at):
     members, _ = start()

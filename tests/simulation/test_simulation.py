@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+LONG_EVALUATIONS = ("2600200", "2600320")  # in a run by tokens and in one by epochs
+
 
 def simulate(*seeds: str) -> list[tuple[str, str]]:
     """Check that the seeds pass, and return each with the checksum of its schedule."""
@@ -17,9 +19,9 @@ def simulate(*seeds: str) -> list[tuple[str, str]]:
 
 @pytest.mark.distributed
 def test_runs_survive_random_faults_and_a_seed_repeats_its_schedule():
-    passed = simulate("0:30", "0:3")
-    assert len(passed) == 33
-    assert passed[30:] == passed[:3]
+    passed = simulate("0:30", *LONG_EVALUATIONS, "0:3")
+    assert len(passed) == 35
+    assert passed[-3:] == passed[:3]
 
 
 @pytest.mark.long

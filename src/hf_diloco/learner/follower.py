@@ -102,6 +102,9 @@ class Follower(Rank):
                 "of rank 0 for the cause."
             )
 
+    def _schedule_after_pause(self) -> None:
+        """Return None, because rank 0 receives the schedules."""
+
     def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
         """Do nothing, because rank 0 tracks progress."""
 

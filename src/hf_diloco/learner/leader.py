@@ -41,7 +41,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.state import Operation
 from hf_diloco.protocol.message_json import to_wire
-from hf_diloco.protocol.schedule import TrainingSpec
+from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
 logger = logging.getLogger(__name__)
 
@@ -364,11 +364,20 @@ class Leader(Rank):
 
     def _boundary(self, plan: Plan) -> Plan:
         if self._welcome is not None:  # the welcome would replace it with the default
-            plan.schedule = self._exchange.plan_schedule(plan.steps)
+            plan.schedule = self._exchange.plan_schedule(self.schedule, plan.steps)
         agreed = super()._boundary(plan)
         if agreed.schedule is not None:
             self._exchange.record_schedule(agreed.schedule)
         return agreed
+
+    def _schedule_after_pause(self) -> Schedule | None:
+        if self._exchange.progress.missed is None:
+            return None
+        schedule = self._exchange.plan_schedule(self.schedule, 0)
+        assert schedule is not None
+        schedule = schedule.with_step_left()  # `step` has already told the loop to continue
+        self._exchange.record_schedule(schedule)
+        return schedule
 
     def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:
         self._exchange.complete_boundary(agreed.steps, agreed.tokens, done)

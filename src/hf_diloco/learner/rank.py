@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -68,6 +69,7 @@ class Rank(ABC):
         self._was_interrupted = False
         self._starts_over = self._evaluates = False
         self._holds_published = False  # within `published`
+        self._has_caught_up = False  # since the last boundary
         self._checksums: dict[str, int] = {}  # by parameter name, after the last restore
 
     @property
@@ -219,8 +221,26 @@ class Rank(ABC):
             self._was_interrupted = self._was_interrupted or agreed.interrupted
         self._record_executed(agreed, [(operation, self._execute(operation)) for operation in agreed.operations])
         if agreed.schedule is not None:
-            self._scaling.schedule = agreed.schedule
+            if self._has_caught_up and self._ranks.size > 1:  # this plan is from before the pause
+                agreed.schedule = agreed.schedule._replace(progress=self.schedule.progress)
+            self._adopt(agreed.schedule)
+        self._has_caught_up = False
         return agreed
+
+    def catch_up(self) -> bool:
+        """Adopt the progress that the syncer has announced since the last step, and return whether there was any.
+
+        This waits for the other ranks, but not for the syncer. Without it, the next step boundary adopts the progress.
+        """
+        values = json.loads(self._ranks.share(json.dumps(self._schedule_after_pause()).encode()))
+        if values is not None:
+            self._adopt(Schedule(*values))
+            self._has_caught_up = True
+        return values is not None
+
+    def _adopt(self, schedule: Schedule) -> None:
+        self._scaling.schedule = schedule
+        self.clock.advance_to(int(schedule.min_global_step))
 
     def _flush_plan(self) -> Plan:
         count = self.flush_count()
@@ -309,6 +329,10 @@ class Rank(ABC):
     @abstractmethod
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Report evaluation results for the global model. The values are None if there is no evaluation set."""
+
+    @abstractmethod
+    def _schedule_after_pause(self) -> Schedule | None:
+        """Return the schedule for :meth:`catch_up` on rank 0, if the run has advanced."""
 
     @abstractmethod
     def _record_executed(self, agreed: Plan, done: list[tuple[Operation, Snapshot | None]]) -> None:

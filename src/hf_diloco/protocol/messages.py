@@ -341,6 +341,14 @@ class SetSchedule:
 
 
 @dataclass(frozen=True, kw_only=True)
+class RunAdvanced:
+    """Tells a learner that takes no steps, as during an evaluation, how far the others have brought the run."""
+
+    outer_step: int  # of the latest merge
+    progress: float  # the share of the run that is done
+
+
+@dataclass(frozen=True, kw_only=True)
 class CheckpointAhead:
     """Tells a joining learner that its checkpoint holds steps that the run lacks. It precedes all publications."""
 
@@ -543,7 +551,7 @@ class ShardControl:
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
-    | SetSchedule | ScheduleApplied | TrainedExamples | Probe
+    | SetSchedule | ScheduleApplied | RunAdvanced | TrainedExamples | Probe
     | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl

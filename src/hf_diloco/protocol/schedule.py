@@ -32,10 +32,15 @@ class Schedule(NamedTuple):
     stretch: float = 1.0  # in a run by steps: steps of the script's scheduler per global step
     progress: float = 0.0  # in a run by tokens: the share that all learners have trained
     progress_per_step: float = 0.0  # what they add to it during one step of this learner
+    min_global_step: float = 0.0  # that the run reached while this learner paused; only the learner sets it
 
     def after(self, num_steps: int) -> Schedule:
         """Return the schedule with the progress that is expected ``num_steps`` inner steps later."""
         return self._replace(progress=self.progress + num_steps * self.progress_per_step)
+
+    def with_step_left(self) -> Schedule:
+        """Return the schedule with its progress limited, so that it does not end training before the next step."""
+        return self._replace(progress=min(self.progress, 1 - self.progress_per_step, math.nextafter(1, 0)))
 
 
 def with_fixed_phases(step: int, total: int, global_step: int, warmup_steps: int, decay_steps: int) -> int:

@@ -72,6 +72,7 @@ class DataCursor:
         self._requested_at = -math.inf
         self._round_trip_seconds = 0.0
         self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
+        self._min_share = 0.0  # of the run, as announced since the last lease
         self._stock: Stock = FileStock(spec, plan) if plan.spec.shards else RangeStock(plan.spec, spec.step_size)
         self._bookmark = "", ""
         self._bookmark_step = 0
@@ -130,6 +131,7 @@ class DataCursor:
             self._bookmark = lease.bookmark, lease.bookmark_files or self._bookmark[1]
             self._bookmark_step = self.num_steps
         self._num_read_elsewhere = lease.progress - self._num_read_at_request
+        self._min_share = 0.0
         self._num_confirmed = request.first_record + len(request.steps)
         resolved = self._records[: max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)]
         # If the syncer loses a merge that this learner has not applied yet, the learner sends those steps again.
@@ -137,6 +139,20 @@ class DataCursor:
         del self._records[:num_final]
         self._first_record += num_final
         self._must_request = False
+
+    def advance_to(self, share: float) -> None:
+        """Record the share of a run by epochs that is done, which the syncer announces while this learner pauses."""
+        if self.plan.spec.num_epochs is not None:
+            self._min_share = share
+            self._must_request = True
+
+    def reschedule(self, global_step: int, warmup_steps: int, decay_steps: int) -> Allotment | None:
+        """Update the schedule step of the next step's allotment, from which a replay also takes it, and return that."""
+        if not self._allotments:
+            return None
+        schedule_step = self._schedule_step(self._run_progress, global_step, warmup_steps, decay_steps)
+        self._allotments[-1] = self._allotments[-1]._replace(schedule_step=schedule_step)
+        return self._allotments[-1]
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
         """Return whether data is available, using up to ``count`` unassigned examples if the syncer's reply is late."""
@@ -299,7 +315,7 @@ class DataCursor:
         has_peers = lease is not None and (len(lease.readers) > 1 or lease.run_progress is not None)
         if lease is not None and lease.run_progress is not None:
             progress = lease.run_progress + round((progress - lease.progress) * lease.run_progress_rate)
-        step = self.spec.steps_until(progress)
+        step = self.spec.steps_until(max(progress, round(self._min_share * self.plan.spec.limit)))
         total = self.spec.steps_until(self.plan.spec.limit)
         if global_step < step or has_peers:  # a single learner repeats the rates of the steps that it has lost
             step = with_fixed_phases(step, total, global_step, warmup_steps, decay_steps)

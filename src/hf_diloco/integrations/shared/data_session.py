@@ -108,6 +108,12 @@ class DataSession:
             self.progress.update(was_skipped=was_skipped)
         return continues
 
+    def catch_up(self) -> None:
+        """Update the schedule step of a run by epochs after a pause."""
+        if self.feed is not None and self.progress is not None and self.is_by_epochs:
+            self.feed.reschedule()
+            self.progress.update()
+
     def finish(self) -> None:
         """Report the last sample of trained examples."""
         self.overlap.finish()

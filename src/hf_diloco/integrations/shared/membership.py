@@ -310,6 +310,13 @@ class Membership:
                 found = evaluate()
         if not self.stop_requested:  # preemption may have aborted it
             self.learner.report_evaluation(*(found or (None, None)))
+        self.catch_up()
+
+    def catch_up(self) -> None:
+        """Move the schedule to where the run has got during an evaluation. Call this on all ranks."""
+        if not (self.has_ended or self.stop_requested) and self.learner.catch_up():
+            self.data.catch_up()
+            self._schedule.follow(self.schedule_step)
 
     def _check_tokens(self, count: Count, is_last: bool) -> None:
         """Raise an error if no tokens were counted for several steps, because such steps would never be merged."""

@@ -59,9 +59,16 @@ class Evaluations:
         trainer = self._trainer
         if member.stop_requested and member.has_ended:  # the learner is about to exit
             trainer.control.should_evaluate = False
-        if not (trainer.control.should_evaluate and _keeps_best(trainer.args)):
+        evaluates = trainer.control.should_evaluate
+        if evaluates and _keeps_best(trainer.args):
+            self._select_best(member, original)
+        else:
             original()
-            return
+        if evaluates:
+            member.catch_up()
+
+    def _select_best(self, member: Membership, original: Callable[[], Any]) -> None:
+        trainer = self._trainer
         best, has_peers = trainer.state.best_metric, member.has_peers()
         is_global = member.holds_global or not (has_peers and member.has_ended)
         with contextlib.ExitStack() as stack:

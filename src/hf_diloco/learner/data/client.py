@@ -54,6 +54,11 @@ class DataClient:
             self._request()
         return allotment
 
+    def reschedule(self, warmup_steps: int, decay_steps: int) -> Allotment | None:
+        """Update the schedule step after a pause; see :meth:`DataCursor.reschedule`."""
+        with self._lock:
+            return self.cursor.reschedule(self._progress.clock.global_step, warmup_steps, decay_steps)
+
     def allot_files(self, starved: Sequence[Need]) -> Allotment:
         """Take the new windows of all readers, and request more if they run low."""
         with self._lock:

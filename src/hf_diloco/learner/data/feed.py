@@ -108,6 +108,11 @@ class DataFeed(ABC):
     def next_batch(self) -> Batch | None:
         """Return the next batch, moved to the training device, or None if training has ended."""
 
+    def reschedule(self) -> None:
+        """Update :attr:`schedule_step` with the progress that the run has made during a pause."""
+        unchanged = Allotment((), self.progress, self.schedule_step, self.num_readers)
+        self._share(lambda data: data.reschedule(self.source.warmup_steps, self.source.decay_steps) or unchanged)
+
     def commit(self, *, is_step: bool) -> None:
         """Mark the batches fetched since the last call as read. Pass ``is_step=False`` if they were not trained on."""
         self.progress += len(self._read)

@@ -13,6 +13,8 @@ from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
 
 _MIN_SPEED = 0.25  # of the mean tokens per second; a slower learner hardly enlarges the combined batch
 _SPEED_TOLERANCE = 0.25  # of `progress_per_step`, on which a learner relies while the syncer is away
+_PAUSE_STEPS, _PAUSE_SECONDS = 2, 0.5  # a learner pauses if it has reported no step for both of these
+_ANNOUNCE_EVERY = 0.001  # of the run, which also limits the messages that pile up for a frozen learner
 
 
 @dataclass
@@ -33,6 +35,7 @@ class Schedules:
         self._config = config
         self._members = members
         self._learners: dict[int, _Learner] = {}
+        self._announced = 0.0
 
     def join(
         self, learner_id: int, hello: Hello, adaptation: Schedule, progress: float, now: float
@@ -43,7 +46,7 @@ class Schedules:
         if held.progress_per_step:  # `progress` lacks what it has trained while it was away
             return None
         wanted = self._factors(learner, self._working(now))._replace(progress=progress)
-        return None if wanted == held else _send(learner, wanted, at_step)
+        return None if wanted == held._replace(min_global_step=0.0) else _send(learner, wanted, at_step)
 
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""
@@ -61,7 +64,7 @@ class Schedules:
         working = self._working(now)
         held = learner.held.after(member.steps - learner.held_at_step)
         wanted = self._factors(learner, working)
-        is_outdated = wanted != held._replace(progress=0.0, progress_per_step=0.0)
+        is_outdated = wanted != held._replace(progress=0.0, progress_per_step=0.0, min_global_step=0.0)
         if total_tokens := self._config.total_tokens:
             if self._awaits_reports(now):
                 progress = max(progress, held.progress)
@@ -71,6 +74,13 @@ class Schedules:
             is_outdated |= abs(progress - held.progress) >= tolerance / 2
             is_outdated |= not math.isclose(per_step, held.progress_per_step, rel_tol=_SPEED_TOLERANCE)
         return _send(learner, wanted, member.steps) if is_outdated else None
+
+    def take_paused(self, progress: float, now: float) -> list[int]:
+        """Return the learners that need to be told the run's progress, because they send no reports to answer."""
+        if abs(progress - self._announced) < _ANNOUNCE_EVERY:
+            return []
+        self._announced = progress
+        return [learner_id for learner_id in self._learners if _is_paused(self._members[learner_id], now)]
 
     def tokens_per_global_step(self, now: float) -> float:
         """Estimate how many tokens all learners train while the global step advances by one."""
@@ -106,6 +116,12 @@ class Schedules:
 def _send(learner: _Learner, schedule: Schedule, at_step: int) -> SetSchedule:
     learner.is_in_flight = True
     return SetSchedule(schedule=schedule, at_step=at_step)
+
+
+def _is_paused(member: Member, now: float) -> bool:
+    if member.progressed_at is None or member.finished or member.out_of_data:
+        return False
+    return now > member.progressed_at + max(_PAUSE_SECONDS, _PAUSE_STEPS * member.step_seconds)
 
 
 def _count_learners(working: list[Member]) -> int:

@@ -125,10 +125,17 @@ class SharedProgress:
         now = time.monotonic()
         share = self._share_of_tokens(now)
         self._send(learner_id, self._schedules.review(learner_id, share, now))
+        self._announce(now)
         self._warn_of_early_end(self._rounds.members[learner_id], now)
         total_tokens = self._run_spec.config.total_tokens
         if total_tokens and (tokens_per_step := self._schedules.tokens_per_global_step(now)):
             self._set_steps_left(math.ceil((1 - share) * total_tokens / tokens_per_step))
+
+    def _announce(self, now: float) -> None:
+        share = self.share(now)
+        if paused := self._schedules.take_paused(share, now):
+            outer_step = max(version.outer_step for version in self._rounds.current)
+            self._links.send(paused, ms.RunAdvanced(outer_step=outer_step, progress=share))
 
     def end(self, checkpoint_step: int) -> None:
         """Replace the estimated last step of a run that has trained its tokens with the actual one.
