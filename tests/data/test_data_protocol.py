@@ -12,6 +12,7 @@ from hf_diloco.core.spans import SpanSet
 from hf_diloco.data.leases import positions
 from hf_diloco.data.readers.orders import permute
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.data_records import DataSpec
 
 pytestmark = pytest.mark.fast
@@ -109,10 +110,11 @@ def test_late_learner_keeps_the_position_of_its_static_shard():
     assert [one.num_trained for one in world.data.coverage()] == [40, 41]
 
 
-@pytest.mark.parametrize(("is_undone", "num_trained"), [(False, 40), (True, 0)])
-def test_position_of_a_checkpoint_counts_unless_it_was_rolled_back(is_undone, num_trained):
+@pytest.mark.parametrize(("run_key", "num_trained"), [("", 40), ("other/0/1", 40), ("own/0/1", 0), ("parent/0/1", 0)])
+def test_position_of_a_checkpoint_counts_only_if_it_is_from_outside_the_run(run_key, num_trained):
+    is_own = Ancestry("own", (Fork("branch", "parent", 0, 2), Fork("restore", "own", 0, 3))).knows(run_key)
     world = World(DataSpec("data", "random", 100, BATCH, num_epochs=1))
-    world.data.join(0, hello("new", world.spec._replace(start=40)), has_started=False, is_undone=is_undone)
+    world.data.join(0, hello("new", world.spec._replace(start=40)), has_started=False, is_own=is_own)
     assert [one.num_trained for one in world.data.coverage()] == [num_trained]
 
 

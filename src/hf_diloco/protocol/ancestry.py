@@ -67,6 +67,11 @@ class Ancestry(NamedTuple):
         """Return whether a run key is from this run since its last rollback, whatever its length was."""
         return bool(run_key) and run_key.rpartition("/")[0] == self.run_key(0).rpartition("/")[0]
 
+    def knows(self, run_key: str) -> bool:
+        """Return whether a run key is from this run or from one that it was branched from."""
+        run_id = run_key.partition("/")[0]
+        return bool(run_id) and run_id in (self.run_id, *(fork.run_id for fork in self.forks))
+
     def relation(self, run_key: str, global_step: int) -> Relation:
         """Classify a learner's checkpoint by the run key and the global step that it was saved with."""
         run_id, _, rest = run_key.partition("/")

@@ -19,7 +19,6 @@ from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
-from hf_diloco.protocol.ancestry import Relation
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import SaveFinal
@@ -213,8 +212,8 @@ class RunCoordinator:
                 saved_tokens={decision.saved.incarnation: decision.saved.trained.tokens} if decision.saved else {},
             )
         )
-        is_undone = self.ancestry.relation(hello.run_key, hello.resumed_at) is Relation.UNDONE
-        plan = self.data.join(learner_id, hello, has_started=self.rounds.started, is_undone=is_undone)
+        is_own = self.ancestry.knows(hello.run_key)
+        plan = self.data.join(learner_id, hello, has_started=self.rounds.started, is_own=is_own)
         to_welcome = [learner_id]
         self._preemptions.pop(learner_id, None)
         self.evaluations.forget(learner_id)

@@ -93,10 +93,11 @@ class Distribution:
         known = None if spec is None else self._ledger.state.datasets.get(self._as_stored(spec).dataset)
         return None if known is None else known.spec.num_epochs
 
-    def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_undone: bool = False) -> DataPlan | None:
+    def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool = False) -> DataPlan | None:
         """Register a learner and return its data plan, or ``None`` if it does not use data distribution.
 
-        ``is_undone`` means that a rollback has discarded the learner's checkpoint, so its position does not count.
+        ``is_own`` means that the learner's checkpoint is from this run's history. Its position then does not count: the
+        ledger has what the model contains, which after a rollback, a restore or a branch is less than the checkpoint.
         """
         if hello.data is None or self._run_spec.hello.data is None:
             return None
@@ -105,7 +106,7 @@ class Distribution:
         keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
         spec = self._as_stored(hello.data)._replace(
             num_epochs=self._run_spec.num_epochs and hello.data.num_epochs,
-            start=hello.data.start if keeps_start and not is_undone else 0,
+            start=hello.data.start if keeps_start and not is_own else 0,
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
