@@ -85,6 +85,21 @@ def test_run_waits_for_idle_learner_until_finish_timeout():
     assert syncer.recipients(ms.Stop) == [1]
 
 
+@pytest.mark.parametrize(
+    ("settings", "alive_until", "ends_at"), [({}, 200, 230), ({}, 1000, 700), ({"finish_wait_seconds": 60}, 200, 100)]
+)
+def test_run_waits_longer_for_a_learner_that_evaluates(settings, alive_until, ends_at):
+    syncer = Syncer(2, **settings)
+    syncer.now = 40.0
+    syncer.step(0, 20, finished=True)
+    for now in range(50, ends_at + 1, 10):
+        assert syncer.rounds.phase == "training"
+        if now <= alive_until:
+            syncer.rounds.handle(1, ms.Alive(), now)
+        syncer.tick(now)
+    assert syncer.rounds.phase == "draining"
+
+
 def at_last_rounds(num_learners, **settings):
     """Return a syncer whose learners have all finished and whose final rounds are open."""
     syncer = Syncer(num_learners, **settings)

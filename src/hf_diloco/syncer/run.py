@@ -296,6 +296,7 @@ class RunCoordinator:
             case ms.Alive():
                 if message.begins_evaluation:
                     self.evaluations.confirm(learner_id)
+                self._handle(learner_id, message)
             case ms.Progress():
                 self._on_progress(learner_id, message)
             case ms.ScheduleApplied():

@@ -8,7 +8,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.member_states import Event, Instruction
-from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member, Members
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
 _RETURN_SECONDS = 3600.0  # how long an incomplete run waits for a disconnected learner after all others have finished
@@ -80,11 +80,20 @@ class Ending:
         if self._finish_at is None:
             return self._have_all_ended_early(now)
         if now >= self._finish_at:
-            return all(member.finished for member in self._members.present)
+            return now >= self._pauses_end_at() and all(member.finished for member in self._members.present)
         if self.expects_checkpoints:
             return all(member.finished or member.left for member in self._members.values())
         training = [member for member in self._members.values() if member.linked and member.training]
         return bool(training) and all(member.finished for member in training)  # includes idle learners
+
+    def _pauses_end_at(self) -> float:
+        """Return until when the final merges wait for the steps of learners that are busy, as with an evaluation."""
+        assert self._finish_at is not None
+        if not self._config.is_automatic("finish_wait_seconds"):
+            return self._finish_at
+        busy = [member for member in self._members.values() if member.linked and member.steps and not member.finished]
+        silent_at = [member.alive_at + max(IDLE_SECONDS, IDLE_STEPS * member.step_seconds) for member in busy]
+        return min(max([self._finish_at, *silent_at]), self._finish_at + _LONG_PAUSE_SECONDS)
 
     def _have_all_ended_early(self, now: float) -> bool:
         if not any(member.finished for member in self._members.present):
@@ -143,4 +152,6 @@ class Ending:
             return [self._waits_until(member) for member in linked]
         if self._finish_at is None and any(member.finished for member in self._members.present):
             return [member.absent_since + _RETURN_SECONDS for member in self._members.values() if not member.linked]
-        return [self._finish_at] if self._finish_at is not None and self.phase == "training" else []
+        if self._finish_at is None or self.phase != "training":
+            return []
+        return [self._finish_at, self._pauses_end_at()]

@@ -99,6 +99,7 @@ class Member:
     steps: int = 0
     step_seconds: float = 1.0
     progressed_at: float | None = None  # when it last reported a new inner step
+    alive_at: float = -math.inf  # when it last reported that it works, which it also does without steps
     to_merge: set[int] = field(default_factory=set)  # if it is leaving, the fragments that may have unmerged steps
     leaving_at: float = math.inf  # when it announced that it is leaving
     return_trip_seconds: Average = field(default_factory=Average)

@@ -238,6 +238,8 @@ class Rounds:
                 self._on_supplied(message)
             case ms.Progress():
                 self._on_progress(member, message, now)
+            case ms.Alive():
+                member.alive_at = now
             case ms.DataRequest():
                 member.transition(Event.LACKS_DATA if message.is_waiting else Event.HAS_DATA)
                 if message.is_waiting and not message.is_settled and not member.to_merge:
