@@ -42,6 +42,22 @@ def _marks(is_marked: torch.Tensor) -> set[int]:
     return set(is_marked.nonzero().flatten().tolist())
 
 
+def _recovered_from_journal(tape: list[events.Event]) -> set[tuple[int, int]]:
+    """Return the fragment and the step of each version that was the last one before a crash, and in no checkpoint."""
+    steps: Counter[int] = Counter()  # of each fragment's last merge
+    found: set[tuple[int, int]] = set()
+    for event in tape:
+        if isinstance(event, events.Round):
+            steps[event.fragment_index] = event.version.outer_step
+        elif isinstance(event, events.ShardRestored):
+            found |= {(index, steps[index]) for index, saved in event.checkpoint if saved.outer_step < steps[index]}
+        elif isinstance(event, events.Recovered):
+            for index, fragment in enumerate(event.fragments):
+                if fragment.checkpoint.outer_step < fragment.adopted.outer_step:
+                    found.add((index, fragment.adopted.outer_step))
+    return found
+
+
 def check_run(world: World, run: Run) -> None:
     if run.directory.model.exists():
         _FinishedRun(world, run).check()
@@ -159,9 +175,10 @@ class _FinishedRun:
         revived = set(range(self._run.first_mark))
         # A diverged learner shrinks the marks that it lacks. int4 rounds by up to a third, which can change their sign.
         may_be_negative = torch.zeros(len(self._fragments), NUM_MARKS, dtype=torch.bool)
-        # An int2 download defers small marks to a later merge, and a restart of the syncer forgets them.
+        # An int2 download defers small marks to a later merge, and the journal lacks that rounding error.
         may_be_deferred: list[set[int]] = [set() for _ in self._fragments]
-        has_restarted = any(isinstance(event, events.Recovered | events.ShardRestored) for event in self._tape)
+        may_be_forgotten: list[set[int]] = [set() for _ in self._fragments]
+        recovered = _recovered_from_journal([*self._run.parent_tape, *self._tape])
         for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
@@ -175,8 +192,11 @@ class _FinishedRun:
                     marks = set(sorted(own)[-update.steps :])
                 expect(len(marks) == update.steps, f"merges: {update} contains the steps {sorted(marks)}")
                 self._marks[merge.fragment_index].update(marks)
-                if has_restarted and merge.formats is not None and merge.formats.download == "int2":
-                    may_be_deferred[merge.fragment_index] |= marks
+                may_be_deferred[merge.fragment_index] |= marks
+            if merge.formats is None or merge.formats.download != "int2":
+                may_be_deferred[merge.fragment_index].clear()
+            if (merge.fragment_index, merge.version.outer_step) in recovered:
+                may_be_forgotten[merge.fragment_index] |= may_be_deferred[merge.fragment_index]
         for index, (counts, values) in enumerate(zip(self._marks, self._fragments, strict=True)):
             twice = sorted(mark for mark, times in counts.items() if times > 1)
             expect(not twice, f"merges: fragment {index} has merged the steps {twice} twice")
@@ -184,7 +204,7 @@ class _FinishedRun:
             expect(not extra, f"merges: fragment {index} has the steps {extra}, which were undone or never merged")
             if self._run.options["on_arrival"] == "carry":  # otherwise a late update replaces the one before it
                 sizes = torch.where(may_be_negative[index], values.abs(), values)
-                missing = set(counts) - _marks(sizes > _MIN_MARK) - may_be_deferred[index]
+                missing = set(counts) - _marks(sizes > _MIN_MARK) - may_be_forgotten[index]
                 expect(not missing, f"merges: fragment {index} lacks the merged steps {missing}")
 
     def _check_tokens(self) -> None:
