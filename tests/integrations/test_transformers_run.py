@@ -15,6 +15,7 @@ from transformers import TrainerCallback
 
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.learner.rank import Rank
+from hf_diloco.protocol.messages import RunAdvanced
 
 pytestmark = pytest.mark.fast
 
@@ -38,6 +39,22 @@ def test_two_trainers_end_with_the_global_model(run, optim):
     assert any(len(line["participants"]) == 2 for line in run.lines("round"))
     assert json.loads(files["config.json"])["architectures"] == ["LlamaForCausalLM"]
     assert first.args.output_dir != second.args.output_dir
+
+
+def test_first_step_after_an_evaluation_has_the_rate_of_the_run(run):
+    run, positions = run(), []
+    trainer = run.trainer(0, max_steps=30, eval_strategy="steps", eval_steps=2)
+
+    class LongEvaluation(TrainerCallback):
+        def on_step_begin(self, args, state, control, **kwargs):
+            positions.append(trainer.lr_scheduler.last_epoch)
+
+        def on_evaluate(self, args, state, control, **kwargs):
+            adapter(trainer).member.learner._exchange.progress.handle(RunAdvanced(outer_step=28, progress=0.9), 0.0)
+
+    trainer.add_callback(LongEvaluation())
+    run.train(trainer)
+    assert positions == [0, 1, 28, 29]
 
 
 class Evaluations(TrainerCallback):

@@ -11,6 +11,7 @@ from in_process_world import RestartWorld, World, make_model, parameters, train
 from ranked import RankedLearner
 from simulate import test_replay
 
+from hf_diloco.protocol.messages import RunAdvanced
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.tape import read_events, read_tape
 
@@ -40,6 +41,42 @@ def test_all_ranks_scale_their_rate_and_stop_at_the_token_budget(tmp_path):
     assert status["learners"][0]["learning_rate"] == 0.025
     assert Timeline().read(read_events(world.directory.tape)).merges[-1].learning_rates == (0.025, 0.025)
     assert ranked.optimizers[1].param_groups[0]["lr"] == 0.05, "checkpoints keep the script's rate"
+
+
+def announce(world, leader, **position):
+    world.hub.send([0], RunAdvanced(**position))
+    wait_until(lambda: leader._exchange.progress.missed, "the announcement")
+
+
+def test_all_ranks_catch_up_with_the_run(tmp_path):
+    world, reached = World(tmp_path, total_tokens=8 * 30), []
+
+    def pause(rank, ranked):
+        learner = ranked.learners[rank]
+        if rank == 0:
+            announce(world, learner, outer_step=20, progress=0.5)
+        reached.append((learner.catch_up(), learner.global_step, learner.schedule.progress, learner.catch_up()))
+
+    ranked = RankedLearner(world, 0, at={(rank, 2): partial(pause, rank) for rank in (0, 1)}).start()
+    world.join()
+    ranked.check_ranks_agree()
+    assert reached == [(True, 20, 0.5, False)] * 2
+
+
+def test_replay_repeats_the_catching_up_after_a_pause(tmp_path):
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    learner = world.learner(0, steps=test_replay.STEPS)
+    world.learner = lambda *_, **__: learner
+
+    def pause():
+        announce(world, learner, outer_step=test_replay.STEPS, progress=1.0)
+        learner.catch_up()
+
+    train(world, 0, at={5: pause})
+    world.join()
+    assert world.accounts()[0]["steps"] == 5
+    _, threads = test_replay.replay(read_tape(world.directory.tape))
+    assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 
 
 def train_adamw(world, learner_id, *, model, **options):
