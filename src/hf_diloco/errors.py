@@ -63,6 +63,8 @@ class AuthenticationError(JoinError, PermissionError):
 class LearnerRefusedError(JoinError):
     """The syncer rejected the learner, for example because its model, run length or version differs."""
 
+    is_final = False  # the same command would be rejected again
+
 
 class LearnerEvictedError(LearnerRefusedError):
     """The learner was removed from the run, as faulty or by ``hf-diloco evict``. Restarting it does not help."""

@@ -93,6 +93,13 @@ def test_repeated_error_stops_restarts_and_shows_traceback(tmp_path):
 
 
 @pytest.mark.distributed
+def test_learner_that_differs_from_the_run_is_not_restarted(tmp_path):
+    code = "from hf_diloco import errors; error = errors.LearnerRefusedError('no'); error.is_final = True; raise error"
+    (message,) = supervise(code, tmp_path / "log", 10)
+    assert message.startswith("It failed (exit code 1). Not restarting: the syncer would reject")
+
+
+@pytest.mark.distributed
 def test_script_without_trainer_is_not_restarted(tmp_path):
     (message,) = supervise(f"print('no Trainer'); exit({NOT_ATTACHABLE})", tmp_path / "log", 10)
     assert message.endswith("  | no Trainer")

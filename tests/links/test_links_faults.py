@@ -319,7 +319,7 @@ def test_reconnects_after_rpc_server_receives_invalid_data(pair: tuple) -> None:
 def test_wrong_token_is_rejected(syncer: NetworkSyncerLinks, connect: Callable) -> None:
     down = until(connect(port_of(syncer), token="of another run"), LinkDown)
     assert isinstance(down.fatal, AuthenticationError)
-    assert "HF_DILOCO_TOKEN_FILE" in str(down.fatal)
+    assert "--token-file or HF_DILOCO_TOKEN_FILE" in str(down.fatal)
     assert syncer.receive(0.0) is None
 
 

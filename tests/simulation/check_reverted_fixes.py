@@ -61,7 +61,7 @@ REVERTS = {
         Edit("syncer/service.py", "if self._run.has_lost_first_learner:", "if False:"),
         Edit(
             "syncer/run.py",
-            "if not self.initial_model.complete and learner_id != self.run_spec.learner_id:",
+            "if not self.initial_model.complete and learner_id != self._supplier_id:",
             "if False:",
         ),
     ),

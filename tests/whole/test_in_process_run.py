@@ -256,9 +256,10 @@ def test_incompatible_learner_is_rejected(tmp_path: Path, change: dict[str, Any]
     world.start(first)
     assert entered.wait(DEADLINE_SECONDS)
     options = {**change, "model": change["model"]()} if "model" in change else change
-    with pytest.raises(LearnerRefusedError, match=says):
+    with pytest.raises(LearnerRefusedError, match=says) as refusal:
         world.learner(1, **options).join()
     done.set()
+    assert refusal.value.is_final
     world.join()
     assert [line["learner_id"] for line in world.tape("refusal")] == [1]
 
@@ -363,7 +364,7 @@ def test_stopping_syncer_saves_current_model(tmp_path: Path) -> None:
     def interrupted() -> None:
         learner = world.learner(0, steps=10_000)
         learner.join()
-        while world.syncer.status()["merges"] < 1:
+        while not world.tape("round"):  # `status` would read the syncer's state while its thread changes it
             learner.step(tokens=1)
             threading.Event().wait(0.01)
         reached.set()

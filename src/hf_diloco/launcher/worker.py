@@ -210,8 +210,9 @@ class Worker:
         tail = self.process.tail()
         failure = self.process.failure()
         was_killed = code == NODE_LOST or 128 < code <= 128 + signal.SIGRTMAX
+        is_refused = not was_killed and self.process.cause().is_final
         delay = None
-        if was_killed or not (self._only_after_signals or code in self._final_exit_codes):
+        if was_killed or not (self._only_after_signals or is_refused or code in self._final_exit_codes):
             before = self._merged_before
             self._merged_before = self._last_merged()
             error = failure.error or (meaning(code) if code == _USAGE_ERROR else None)
@@ -234,6 +235,8 @@ class Worker:
         self._finish(code)
         if code == NOT_ATTACHABLE and policy.max_restarts:
             return f"{failed} Not restarting: this exit code means that a restart would not help. {details}"
+        if is_refused and policy.max_restarts:
+            return f"{failed} Not restarting: the syncer would reject the same command again. {details}"
         if policy.is_deterministic:
             return f"{failed} Not restarting: the same error occurred {_MAX_SAME_ERRORS} times in a row. {details}"
         if policy.num_failures > policy.max_restarts > 0:

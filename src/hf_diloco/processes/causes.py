@@ -15,7 +15,7 @@ import traceback
 from pathlib import Path
 from typing import NamedTuple
 
-from hf_diloco.errors import JoinError, OtherRankError
+from hf_diloco.errors import JoinError, LearnerRefusedError, OtherRankError
 from hf_diloco.processes.output import LOST_PEER
 
 _MAX_LINE_LENGTH = 1000
@@ -42,6 +42,7 @@ class Cause(NamedTuple):
     summary: str = ""  # one line
     traceback: str = ""
     is_of_run: bool = False  # a refusal or a lost syncer, which no line of the script has caused
+    is_final: bool = False  # the syncer would reject the same command again
 
 
 def exception_cause(error: BaseException) -> Cause:
@@ -59,7 +60,8 @@ def exception_cause(error: BaseException) -> Cause:
     if path := _file_on_full_disk():
         summary += f" (no space is left on the disk of {path})"
     if isinstance(error, JoinError):
-        return Cause(relevance, summary, "\n".join(message), is_of_run=True)
+        is_final = isinstance(error, LearnerRefusedError) and error.is_final
+        return Cause(relevance, summary, "\n".join(message), is_of_run=True, is_final=is_final)
     frames = "".join(traceback.format_tb(error.__traceback__)).splitlines()
     lines = ["Traceback (most recent call last):", *_shortened(frames, _FIRST_FRAME_LINES, _LAST_FRAME_LINES)]
     lines += _shortened(message, _MAX_MESSAGE_LINES // 2, _MAX_MESSAGE_LINES // 2)

@@ -372,6 +372,7 @@ class Refused:
     reason: str  # the cause and the remedy
     is_evicted: bool = False
     is_run_lost: bool = False  # the learner may hold the only current model
+    is_final: bool = False  # the same command would be rejected again
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -343,7 +343,8 @@ class Syncer:
             return
         admission = check_learner(self._run.run_spec, self._run.data, learner_id, hello)
         if admission.rejection_reason:
-            self._reject(learner_id, admission.rejection_reason)
+            # A learner that was running may read the new settings of the run when it restarts.
+            self._reject(learner_id, admission.rejection_reason, is_final=not hello.held)
         else:
             self._run.join(learner_id, hello, admission)
 
@@ -372,10 +373,10 @@ class Syncer:
             return
         counts_own_epochs = hello.data is None and hello.steps_from_epochs  # it reports only their steps
         if self._epochs and not counts_own_epochs and (reason := epochs_mismatch(self._epochs, hello)):
-            self._reject(learner_id, reason)
+            self._reject(learner_id, reason, is_final=True)
             return
         if problem := num_fragments_error(self.config, hello):
-            self._reject(learner_id, str(problem))
+            self._reject(learner_id, str(problem), is_final=True)
             raise problem  # only the syncer's settings can fix this
         self._check_capacity(learner_id, hello)
         try:
@@ -383,7 +384,7 @@ class Syncer:
             self._tape.record(run_spec.layout_event())
             self._coordinate(run_spec)
         except ConfigError as error:
-            self._reject(learner_id, str(error))
+            self._reject(learner_id, str(error), is_final=True)
 
     def _coordinate(self, run_spec: RunSpec, saved: SavedRun | None = None) -> None:
         run = RunCoordinator(
@@ -421,10 +422,10 @@ class Syncer:
         else:
             self._reject(learner_id, reason, is_run_lost=True)
 
-    def _reject(self, learner_id: int, reason: str, *, is_run_lost: bool = False) -> None:
+    def _reject(self, learner_id: int, reason: str, *, is_run_lost: bool = False, is_final: bool = False) -> None:
         logger.warning("[syncer] Rejected learner %d: %s", learner_id, reason)
         self._tape.record(events.Refusal(learner_id=learner_id, reason=reason))
-        self._links.send([learner_id], ms.Refused(reason=reason, is_run_lost=is_run_lost))
+        self._links.send([learner_id], ms.Refused(reason=reason, is_run_lost=is_run_lost, is_final=is_final))
 
     def status(self) -> dict[str, Any]:
         """Return the run's status, as written to ``status.json`` every second."""

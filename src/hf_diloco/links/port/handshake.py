@@ -43,8 +43,8 @@ _NONCE_BYTES = _PROOF_BYTES = 32
 _ACCEPTED = b"+"
 _REJECTED = b"-"
 _COPY_TOKEN = (
-    "Copy the file `token` from the syncer's run directory to this machine, and check HF_DILOCO_TOKEN_FILE (or "
-    "HF_DILOCO_TOKEN)."
+    "Copy the file `token` from the syncer's run directory to this machine, and check the path in --token-file or "
+    "HF_DILOCO_TOKEN_FILE (or the value of HF_DILOCO_TOKEN)."
 )
 
 
@@ -177,7 +177,7 @@ def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
     if not hmac.compare_digest(proof, _proof(token.secret, b"syncer", kind, server_nonce, client_nonce)):
         raise AuthenticationError(
             f"The server at {where} does not know the auth token, so it is not this run's syncer. Check the "
-            "address (HF_DILOCO_SYNCER) and the token (HF_DILOCO_TOKEN_FILE)."
+            "address and the token (--token-file or HF_DILOCO_TOKEN_FILE)."
         )
     return time.monotonic() - began
 
