@@ -79,7 +79,7 @@ REVERTS = {
     ),
     "the report counts undone steps": (
         "report:",
-        Edit("report/timeline.py", "merged + corrections.merged", "merged"),
+        Edit("report/timeline.py", "before.merged - num_tokens", "before.merged"),
     ),
 }
 
