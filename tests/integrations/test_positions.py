@@ -2,6 +2,7 @@
 
 import json
 import os
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +13,7 @@ from transformers.integrations import TensorBoardCallback
 
 from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError, LearnerRefusedError
-from hf_diloco.integrations.shared.position import GONE_BACK, start_position
+from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, keep_unmerged, start_position
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.data_records import DataSpec
 
@@ -124,3 +125,13 @@ def test_learners_do_not_share_a_fixed_tracker_run(tmp_path, scripted, monkeypat
         train(tmp_path, TensorBoardCallback(), max_steps=1, save_strategy="no")
     assert os.environ["WANDB_RUN_ID"] == "fixed-learner-2"
     assert {path.parent for path in tmp_path.rglob("events.out.*")} == {tmp_path / "logs" / "learner-2"}
+
+
+@pytest.mark.parametrize("keep", [keep_unmerged, partial(keep_copy, is_resumed=True)])
+def test_kept_checkpoint_outlasts_a_save_under_the_same_name(tmp_path, keep):
+    weights = tmp_path / "checkpoint-20" / "weights"
+    weights.parent.mkdir()
+    weights.write_text("the only copy")
+    keep(weights.parent, {"run_key": "other/0/1"})
+    weights.write_text("the global model")
+    assert [path.read_text() for path in tmp_path.glob(f"{GONE_BACK}/*/weights")] == ["the only copy"]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import shutil
 import uuid
 from collections.abc import Mapping
 from dataclasses import replace
@@ -20,7 +21,7 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.learner.warm_up import warm_up
 from hf_diloco.protocol.ancestry import Relation
-from hf_diloco.storage.files import link_tree
+from hf_diloco.storage.files import building, link_tree
 
 logger = logging.getLogger(__name__)
 
@@ -89,12 +90,13 @@ def set_aside(checkpoint: Path, part: Path, relation: Relation) -> None:
     logger.warning("%s %s. It was moved to %s.", part, reason, target)
 
 
-def keep_copy(checkpoint: Path, saved: Mapping[str, Any]) -> None:
-    """Keep a checkpoint of another run with hard links, so that it outlasts the deletion of old checkpoints."""
+def keep_copy(checkpoint: Path, saved: Mapping[str, Any], *, is_resumed: bool = False) -> None:
+    """Keep a checkpoint of another run, so that it outlasts the deletion of old checkpoints."""
     suffix = uuid.uuid5(uuid.NAMESPACE_OID, saved["run_key"]).hex[:8]  # the same after a restart
     target = checkpoint.parent / GONE_BACK / f"{checkpoint.name}.{suffix}"
     if not target.exists():
-        link_tree(checkpoint, target)
+        keep = _copy_tree if is_resumed else link_tree  # a learner that takes no step saves under the same name
+        keep(checkpoint, target)
         logger.info("%s belongs to another run. A copy is kept in %s.", checkpoint, target)
 
 
@@ -104,11 +106,20 @@ def keep_unmerged(checkpoint: Path, saved: Mapping[str, Any]) -> None:
     target = checkpoint.parent / GONE_BACK / f"{checkpoint.name}.{suffix}"
     try:
         if not target.exists():
-            link_tree(checkpoint, target)
+            _copy_tree(checkpoint, target)
     except OSError as error:
         logger.warning("%s is ahead of the run, and could not be copied: %s", checkpoint, error)
     else:
         logger.warning("%s is ahead of the run. A copy is kept in %s until you delete it.", checkpoint, target)
+
+
+def _copy_tree(checkpoint: Path, target: Path) -> None:
+    """Copy a checkpoint that may be saved again. A save writes into existing files, and so into their hard links."""
+    try:
+        with building(target) as temporary:
+            shutil.copytree(checkpoint, temporary, dirs_exist_ok=True)
+    except OSError:  # on a full disk, links still outlast the deletion of old checkpoints
+        link_tree(checkpoint, target)
 
 
 class _SharedWithParentError(ConfigError):

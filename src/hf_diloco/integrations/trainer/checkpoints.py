@@ -111,7 +111,7 @@ def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
         try:
             # Trainer overwrites only later steps, and a restarted script may ask for this path again.
             if relation is Relation.FOREIGN and step <= state.global_step:
-                keep_copy(checkpoint, saved)
+                keep_copy(checkpoint, saved, is_resumed=step == state.global_step)
             else:
                 set_aside(checkpoint, checkpoint, relation)
         except OSError as error:
