@@ -26,7 +26,9 @@ def base(benchmark, tmp_path_factory):
 @pytest.mark.parametrize(("method", "min_progress"), [("sft", 0.1), ("dpo", 0.01), ("grpo", 0.1)])
 def test_default_settings_keep_the_progress_of_plain_training(benchmark, base, method, min_progress):
     def run(command, log):
-        process = Process(command, log, benchmark.ENVIRONMENT, directory=base.parent, forks=True)
+        # Unpadded steps are shorter than a merge, and a learner that gets less of the CPU skips some of them.
+        environment = {**benchmark.ENVIRONMENT, "STEP_SECONDS": "0.25" if "launch" in command else "0"}
+        process = Process(command, log, environment, directory=base.parent, forks=True)
         assert process.wait() == 0, process.tail()
 
     ours, plain = benchmark.progress(method, base, seed=11, run=run)

@@ -1,17 +1,21 @@
 """A TRL script that does not mention hf-diloco. trl_trainers.py runs it alone and under `hf-diloco launch`.
 
 Usage: trl_script.py METHOD BASE_MODEL OUTPUT_DIR SEED PROMPTS_PER_STEP
+The variable STEP_SECONDS sets the least duration of a step.
 """
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import sys
+import time
 from pydoc_data.topics import topics
 
 import trl
 from datasets import Dataset
+from transformers import TrainerCallback
 
 TEXT = " ".join(re.findall(r"[a-z]+", " ".join(topics.values()).lower()))  # Python's language reference
 NUM_STEPS = 80
@@ -19,6 +23,18 @@ PROMPT_LENGTH = 8
 COMPLETION_LENGTH = 16
 GENERATED_LENGTH = 2
 NUM_GENERATIONS = 8
+
+
+class PaddedSteps(TrainerCallback):
+    """Stands in for a larger model, whose steps take equally long on all learners even if the CPU is busy."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._ends_at = 0.0
+
+    def on_step_end(self, *_: object, **__: object) -> None:
+        time.sleep(max(self._ends_at - time.monotonic(), 0.0))
+        self._ends_at = time.monotonic() + self._seconds
 
 
 def count_vowels(text: str) -> int:
@@ -69,6 +85,7 @@ def train(method: str, base: str, output_dir: str, seed: int, batch_size: int) -
             learning_rate=1.5e-4, num_generations=NUM_GENERATIONS, max_completion_length=GENERATED_LENGTH, **common
         )
         trainer = trl.GRPOTrainer(base, reward, args=args, train_dataset=data.select_columns("prompt"))
+    trainer.add_callback(PaddedSteps(float(os.environ.get("STEP_SECONDS", "0"))))
     trainer.train()
     trainer.save_model()
 
