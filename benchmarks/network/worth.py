@@ -18,7 +18,7 @@ import json
 import statistics
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -59,7 +59,7 @@ def train(task_name: str, links: Sequence[int], download_factor: float, seed: in
     config = SyncerConfig(
         total_steps=task.num_steps, expected_learners=len(links), num_fragments=NUM_FRAGMENTS, **settings
     )
-    task = replace(task, weight_decay=task.weight_decay * config.weight_decay_factor)
+    task = task.for_learners(config)
     learners = [
         Learner(task, batches(task, seed, [shard], len(links)), seed=seed, lr=LEARNING_RATE, muon=task.muon)
         for shard in range(len(links))

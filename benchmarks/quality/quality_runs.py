@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -119,7 +119,7 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     shards = range(setup.num_learners)
     config = config_from_dict({"total_steps": task.num_steps, "expected_learners": len(shards), **setup.settings})
     if not setup.data_parallel:
-        task = replace(task, weight_decay=task.weight_decay * config.weight_decay_factor)
+        task = task.for_learners(config)
     kind = METHODS[task.post_training] if task.post_training else Learner
     learners = [
         kind(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=task.muon)

@@ -21,7 +21,9 @@ import transformers
 from small_llama import SmallLlama
 from torch import Tensor, nn
 
+from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.learner.warm_up import warm_up
 
 SEQUENCE_LENGTH = 32
@@ -47,6 +49,15 @@ class Task:
     weight_decay: float = 0.0
     muon: bool = False  # for the matrices of the layers
     post_training: str | None = None  # a method in post_training.py, which starts from the model of the task "base"
+    num_clipped_together: int = 1
+
+    def for_learners(self, config: SyncerConfig) -> Task:
+        """Return the task with the weight decay and the clipping that a run gives its learners."""
+        return replace(
+            self,
+            weight_decay=self.weight_decay * config.weight_decay_factor,
+            num_clipped_together=num_clipped_together(config, config.expected_learners),
+        )
 
 
 _SHORT = Task(text="torch", num_steps=500, first_lr=2e-3)
@@ -202,6 +213,7 @@ class Learner:
         self._data = data
         self._peak_lr = self._lr = lr
         self._llama = SmallLlama(self.model)
+        self._clipping = CombinedClipping()
         # Without these, the C implementation of AdamW trains the whole model.
         self._optimizers = _muon_optimizers(self.weights, task.weight_decay) if muon else []
 
@@ -223,14 +235,19 @@ class Learner:
         inputs, targets = next(self._data)
         self.backward(inputs, targets)
         if self._optimizers:
-            nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
+            norm = nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
+            torch._foreach_mul_([weight.grad for weight in self.weights.values()], self._clipping_correction(norm))
             for optimizer in self._optimizers:
                 optimizer.param_groups[0]["lr"] = self._lr
                 optimizer.step()
         else:
-            self._llama.adamw_step(self._lr, self._task.weight_decay)
+            correction = self._clipping_correction(self._llama.flat.grad.norm())
+            self._llama.adamw_step(self._lr, self._task.weight_decay, correction)
         self.num_tokens += inputs.numel()
         return inputs.numel()
+
+    def _clipping_correction(self, norm: Tensor) -> float:
+        return float(self._clipping.correction(norm, 1.0, self._task.num_clipped_together))
 
     def backward(self, inputs: Tensor, targets: Tensor) -> None:
         """Overwrite the gradients of the trainable weights."""
@@ -241,6 +258,7 @@ class Learner:
 
     def forget(self) -> None:
         self._llama.reset_optimizer()
+        self._clipping = CombinedClipping()
         for optimizer in self._optimizers:
             optimizer.state.clear()
             warm_up(optimizer)

@@ -283,13 +283,13 @@ double batch_loss(Model *d_model, const Model *model, const int64_t *inputs, con
     return loss * scale;
 }
 
-// Clip the gradient's norm to 1, and take step number `step` of AdamW with PyTorch's default betas and epsilon.
+// Clip the gradient's norm to 1 and multiply it by `scale`. Then take step number `step` of AdamW with PyTorch's defaults.
 void adamw(float *restrict weights, const float *restrict gradient, float *restrict mean, float *restrict variance,
-           int step, float lr, float weight_decay) {
+           int step, float lr, float weight_decay, float scale) {
     const int size = sizeof(Model) / sizeof(float);
     float squares = 0;
     EACH(i, size) squares += gradient[i] * gradient[i];
-    float clip = 1 / fmaxf(sqrtf(squares), 1);
+    float clip = scale / fmaxf(sqrtf(squares), 1);
     float rate = lr / (1 - pow(0.9, step)), correction = 1 / sqrt(1 - pow(0.999, step));
     EACH(i, size) {
         float clipped = clip * gradient[i];

@@ -415,6 +415,11 @@ def filled_settings(config: SyncerConfig) -> dict[str, Any]:
     return origin.filled
 
 
+def num_clipped_together(config: SyncerConfig, num_learners: int) -> int:
+    """Return the M of algorithm/clipping.py. With any merge rule but the default, each learner clips by itself."""
+    return num_learners if config.merge == "balanced" else 1
+
+
 def predates_0_6(config: SyncerConfig) -> bool:
     """Return whether an earlier release started a run. Its settings all count as given, unless a resume reset them."""
     return filled_settings(config).keys() <= set(MAY_CHANGE)

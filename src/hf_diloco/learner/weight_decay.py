@@ -52,13 +52,26 @@ def is_decay_scalable(optimizer: Any) -> bool:
     return bool(_decoupled_groups(optimizer))
 
 
+def normalizes_gradients(optimizer: Any) -> bool:
+    """Return whether an optimizer is like Adam or Muon, whose steps do not depend on the scale of the gradients."""
+    groups = getattr(optimizer, "param_groups", ())
+    return _is_muon(optimizer) or (bool(groups) and all("betas" in group or group.get("use_muon") for group in groups))
+
+
+def _unwrapped(optimizer: Any) -> Any:
+    while getattr(optimizer, "optimizer", None) is not None:  # the wrappers of Accelerate and ZeRO
+        optimizer = optimizer.optimizer
+    return optimizer
+
+
+def _is_muon(optimizer: Any) -> bool:
+    return "muon" in type(_unwrapped(optimizer)).__name__.lower()  # its implementations share no base class or option
+
+
 def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
     """Return the groups to scale. SGD does not normalize the gradient, and an L2 penalty is normalized with it."""
-    inner = optimizer
-    while getattr(inner, "optimizer", None) is not None:  # the wrappers of Accelerate and ZeRO
-        inner = inner.optimizer
-    is_muon = "muon" in type(inner).__name__.lower()  # its implementations share no base class or option
-    is_adamw = getattr(inner, "adam_w_mode", True)  # DeepSpeed keeps this option outside the groups
+    is_muon = _is_muon(optimizer)
+    is_adamw = getattr(_unwrapped(optimizer), "adam_w_mode", True)  # DeepSpeed keeps this option outside the groups
 
     def is_decoupled(group: dict[str, Any]) -> bool:
         return bool(group.get("use_muon") or (is_adamw if "betas" in group else is_muon))
