@@ -88,7 +88,7 @@ class SteadyState(TrainerCallback):
 @pytest.mark.filterwarnings("ignore:training ended early")
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 def test_training_steps_do_not_synchronize_device(run, on_arrival):
-    run = run(on_arrival=on_arrival)
+    run = run(on_arrival=on_arrival, expected_learners=2, start_timeout_seconds=0)  # so that it corrects its clipping
     run.thread.start()
     with host_waits() as waits:
         steady = SteadyState(waits)

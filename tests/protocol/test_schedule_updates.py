@@ -51,9 +51,16 @@ def test_weight_decay_follows_the_working_learners():
     assert apply(schedules).decay_factor == pytest.approx(0.5**0.5)
 
 
+@pytest.mark.parametrize(("settings", "expected"), [({}, 3), ({"merge": "orthogonal"}, 1)])
+def test_only_the_default_rule_clips_the_working_learners_together(settings, expected):
+    members, schedules = start(**settings)
+    add_learners(members, 1, 1, 1)
+    assert apply(schedules).num_clipped_together == expected
+
+
 @pytest.mark.parametrize("expected_learners", [1, 2])
 def test_given_number_of_learners_fixes_the_weight_decay(expected_learners):
-    members, schedules = start(expected_learners=expected_learners)
+    members, schedules = start(expected_learners=expected_learners, merge="rda")
     add_learners(members, 1, 1, 1, 1)
     assert schedules.review(0, 0.0, 0.0) is None
 

@@ -25,13 +25,14 @@ class TrainingSpec(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """How a learner adapts its script's learning rate and weight decay to the run."""
+    """How a learner adapts its script's learning rate, weight decay and gradient clipping to the run."""
 
     rate_factor: float = 1.0
     decay_factor: float = 1.0
     stretch: float = 1.0  # in a run by steps: steps of the script's scheduler per global step
     progress: float = 0.0  # in a run by tokens: the share that all learners have trained
     progress_per_step: float = 0.0  # what they add to it during one step of this learner
+    num_clipped_together: float = 1.0  # see algorithm/clipping.py
     min_global_step: float = 0.0  # that the run reached while this learner paused; only the learner sets it
 
     def after(self, num_steps: int) -> Schedule:

@@ -77,6 +77,7 @@ class LoopSession:
             resumed_from=str(state.get("run_key", "")),
             work_record=str(state.get("work", "")),
             processing_class=setup.processing_class,
+            accelerator=setup.accelerator,
             optimizer=setup.optimizer,
             scheduler=setup.scheduler,
             steps_scheduler=setup.steps_scheduler,

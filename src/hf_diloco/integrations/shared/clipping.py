@@ -13,6 +13,7 @@ from torch.distributed.tensor import DTensor
 
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.learner.rank import Rank
 from hf_diloco.learner.weight_decay import normalizes_gradients
 
 
@@ -25,11 +26,11 @@ class GradientClipping:
     Args:
         accelerator: The script's accelerator, if it has one.
         optimizer: The inner optimizer.
-        num_learners: A function that returns the number of learners whose batches count as one.
+        learner: This rank of the learner, whose schedule has the number of learners.
     """
 
-    def __init__(self, accelerator: Any, optimizer: Any, num_learners: Callable[[], float]) -> None:
-        self._num_learners = num_learners
+    def __init__(self, accelerator: Any, optimizer: Any, learner: Rank) -> None:
+        self._learner = learner
         self._parts: dict[int, CombinedClipping] = defaultdict(CombinedClipping)  # by the id of their first parameter
         self._override = None
         if accelerator is not None and normalizes_gradients(optimizer):
@@ -43,7 +44,7 @@ class GradientClipping:
     def _clip(
         self, clip: Callable[..., Any], parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2
     ) -> Any:
-        num_learners = self._num_learners()
+        num_learners = self._learner.schedule.num_clipped_together
         if num_learners == 1 or norm_type != 2 or not 0 < max_norm < math.inf:
             return clip(parameters, max_norm, norm_type)
         weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)

@@ -23,6 +23,7 @@ from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
+from hf_diloco.integrations.shared.clipping import GradientClipping
 from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
@@ -77,6 +78,7 @@ class Membership:
         resumed_from: The run key that this checkpoint holds, if any.
         work_record: The description of unmerged steps in the learner's last checkpoint, if any.
         processing_class: The tokenizer or processor to export.
+        accelerator: The accelerator that clips the gradients.
         optimizer: The inner optimizer.
         scheduler: The learning rate scheduler.
         steps_scheduler: Whether to keep the scheduler at :attr:`schedule_step`. If not, the caller does.
@@ -101,6 +103,7 @@ class Membership:
         resumed_from: str = "",
         work_record: str = "",
         processing_class: Any = None,
+        accelerator: Any = None,
         optimizer: Any = None,
         scheduler: Any = None,
         steps_scheduler: bool = True,
@@ -172,6 +175,7 @@ class Membership:
             files=self._files,
             data=self.data,
         )
+        self._clipping = GradientClipping(accelerator, self._optimizer, self.learner)
         self._pruning = refuse_pruning(model)
         self._close = weakref.finalize(self, self.learner.close)
         self._stop_heartbeat = weakref.finalize(self, self.heartbeat.stop)
@@ -368,6 +372,7 @@ class Membership:
         self.shutdown.has_ended = True
         self._stop_heartbeat()
         self._counter.detach()
+        self._clipping.end()
         if self._pruning is not None:
             self._pruning.remove()
         self.data.close()

@@ -117,6 +117,7 @@ class TrainerAdapter:
             resumed_from=saved.get("run_key", ""),
             work_record=last_position(trainer).get("work", ""),
             processing_class=objects.get("processing_class"),
+            accelerator=trainer.accelerator,
             optimizer=optimizer,
             scheduler=scheduler,
             phases=trainer_phases(trainer),

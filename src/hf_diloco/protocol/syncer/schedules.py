@@ -6,7 +6,7 @@ import math
 import statistics
 from dataclasses import dataclass
 
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
@@ -94,6 +94,7 @@ class Schedules:
         return adaptation._replace(
             rate_factor=adaptation.rate_factor * config.lr_scale,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
+            num_clipped_together=num_clipped_together(config, num_learners),
         )
 
     def _working(self, now: float) -> list[Member]:

@@ -1,0 +1,48 @@
+"""Tests that the learners of a run clip their gradients like one combined batch."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from accelerate import Accelerator
+from trainers import Run
+from transformers import TrainerCallback
+
+from hf_diloco.integrations.shared.clipping import GradientClipping
+from hf_diloco.protocol.schedule import Schedule
+
+pytestmark = pytest.mark.fast
+
+
+class Norms(TrainerCallback):
+    def __init__(self):
+        self.clipped = []
+
+    def on_pre_optimizer_step(self, args, state, control, model=None, **kwargs):
+        self.clipped.append(float(torch.nn.utils.get_total_norm([weight.grad for weight in model.parameters()])))
+
+
+@pytest.mark.parametrize(
+    ("settings", "optim", "expected"),
+    [({}, "adamw_torch", 0.02), ({}, "sgd", 0.01), ({"outer_lr": 0.7}, "adamw_torch", 0.01)],
+)
+def test_trainer_clips_for_four_learners_from_its_first_step(tmp_path, settings, optim, expected):
+    run, norms = Run(tmp_path, expected_learners=4, start_timeout_seconds=0, **settings), Norms()
+    trainer = run.trainer(0, norms, max_steps=1, max_grad_norm=0.01, optim=optim)
+    try:
+        run.train(trainer)
+    finally:
+        run.end()
+    assert norms.clipped == pytest.approx([expected], rel=1e-4)
+    assert "clip_grad_norm_" not in vars(trainer.accelerator)
+
+
+def test_loop_can_clip_parts_of_the_model_separately():
+    accelerator, weights = Accelerator(cpu=True), [torch.zeros(1), torch.zeros(1)]
+    learner = SimpleNamespace(schedule=Schedule(num_clipped_together=4))
+    clipping = GradientClipping(accelerator, torch.optim.AdamW(weights), learner)
+    for weight, norm in zip(weights, (10.0, 1000.0), strict=True):
+        weight.grad = torch.tensor([norm])
+        assert accelerator.clip_grad_norm_(iter([weight]), max_norm=1.0) == norm
+        assert float(weight.grad) == pytest.approx(2)
+    clipping.end()
