@@ -78,11 +78,7 @@ def test_cpu_is_measured_by_default(hf_diloco):
 
 def test_plan_shows_initial_merge_schedule_for_short_runs(hf_diloco):
     assert "first 60 steps" in hf_diloco("plan", "1M", "--total-steps", 60)[1]
-    by_tokens = hf_diloco("plan", "1M", "--total-tokens", 12_000, "--tokens-per-step", 100)[1]
-    assert "traffic of 60 steps" in by_tokens
-    assert "--total-tokens 12000 train.py" in by_tokens
-    assert "--total-steps" not in by_tokens
-    assert hf_diloco("plan", "1M", "--total-tokens", 12_000)[0] == 2
+    assert "plan with --total-steps: 12,000 divided" in hf_diloco("plan", "1M", "--total-tokens", 12_000)[1]
     assert "first 60 steps" not in hf_diloco("plan", "1M", "--total-steps", 60, "--sync-every", 24)[1]
 
 

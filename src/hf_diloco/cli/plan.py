@@ -87,15 +87,11 @@ def plan(
         float | None,
         typer.Option(callback=_positive, show_default="--bandwidth-mbps", help="Download bandwidth of each learner."),
     ] = None,
-    tokens_per_step: Annotated[
-        int | None,
-        typer.Option(min=1, show_default=False, help="Tokens in one step of one learner. Used with --total-tokens."),
-    ] = None,
 ) -> None:
     """Estimate a run's bandwidth, CPU, memory, disk use and goodput.
 
     It predicts the wire formats and the merge interval that the run will choose, and recommends a number of syncer
-    shards. Pass --total-steps, or --total-tokens and --tokens-per-step, to also estimate totals for the whole run.
+    shards. Pass --total-steps to also estimate totals for the whole run.
     """
     from hf_diloco.kernels import num_cores  # these load torch, which takes seconds
     from hf_diloco.model.shapes import trained_shapes
@@ -103,7 +99,6 @@ def plan(
     from hf_diloco.simulate.merge_cost import SyncerCpu
     from hf_diloco.simulate.plan import OWNED, SPOT, Needs, Site, goodput, recommended
 
-    estimated = _with_length_in_steps(settings, num_learners, tokens_per_step)
     shapes = trained_shapes(model, lora_rank)
     if num_learners * sum(map(math.prod, shapes.values())) / step_seconds < _MEASURE_FROM_VALUES_PER_SECOND:
         syncer_cores = syncer_cores or num_cores()
@@ -118,7 +113,7 @@ def plan(
         syncer_memory_bytes=syncer_memory_gb * 1e9,
         syncer_cpu=SyncerCpu(syncer_cores),
     )
-    config = recommended(shapes, estimated, site, nproc_per_learner)
+    config = recommended(shapes, settings, site, nproc_per_learner)
     needs = Needs(shapes, config, num_learners, nproc_per_learner, site)
     goodputs = goodput(needs, site, DECOUPLED), goodput(needs, site, ELASTIC)
     table = Table(box=None, pad_edge=False, show_header=False)
@@ -135,18 +130,6 @@ def plan(
     typer.echo("\n" + _recommendation(needs, settings, nproc_per_learner))
     for note in _notes(needs, site, goodputs):
         typer.echo(note)
-
-
-def _with_length_in_steps(settings: dict[str, Any], num_learners: int, tokens_per_step: int | None) -> dict[str, Any]:
-    total_tokens = settings.get("total_tokens")
-    if (total_tokens is None) != (tokens_per_step is None):
-        raise ConfigError(
-            "To plan a run by tokens, pass both --total-tokens and --tokens-per-step: a learner's batch size over all "
-            "of its processes and accumulation steps, times the sequence length."
-        )
-    if total_tokens is None or tokens_per_step is None:
-        return settings
-    return {**settings, "total_steps": max(math.ceil(total_tokens / (num_learners * tokens_per_step)), 1)}
 
 
 def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[tuple[str, str]]:
@@ -240,6 +223,11 @@ def _command(*words: str) -> str:
 
 def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[str]:
     config = needs.config
+    if config.total_tokens and not config.total_steps:
+        yield (
+            f"The totals are for {_EXAMPLE_NUM_STEPS:,} steps. For those of your run, plan with --total-steps: "
+            f"{config.total_tokens:,} divided by the tokens that all learners train in one step."
+        )
     if config.syncer_shards > 1:
         yield (
             "These estimates assume one host per syncer shard, as with --backend ray or `hf-diloco shard` "
