@@ -1,7 +1,6 @@
 """Tests that learners recognize each other's data by its examples, whatever their batches and rounding."""
 
 import json
-import re
 from collections import Counter
 
 import datasets
@@ -17,6 +16,7 @@ from trl.trainer.utils import RepeatSampler, repeat_iterable_dataset
 
 from hf_diloco.data.leases.identity import first_difference, is_same_dataset, position_conflict
 from hf_diloco.data.sources.fingerprint import probe_table
+from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
 pytestmark = pytest.mark.fast
@@ -116,11 +116,10 @@ def test_learners_share_a_dataset_whose_floats_are_rounded_differently(run, no_s
     assert not run.lines("warning")
 
 
-def test_both_terminals_say_that_the_datasets_differ(run, caplog):
+def test_both_terminals_say_that_the_datasets_differ(run):
     run = run(expected_learners=2)
-    run.train(learner(run, 0, table(12)), learner(run, 1, table(16)))
-    of_learners = "\n".join(text for name, _, text in caplog.record_tuples if name == "hf_diloco.learner.exchange")
-    assert re.search("a different training set .* it has 1[26] examples instead of 1[26]", of_learners)
+    with pytest.warns(DiLoCoWarning, match="a different training set .* it has 1[26] examples instead of 1[26]"):
+        run.train(learner(run, 0, table(12)), learner(run, 1, table(16)))
     assert "trained on twice per epoch" in run.lines("warning")[0]["text"]
 
 

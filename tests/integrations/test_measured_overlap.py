@@ -22,6 +22,7 @@ def train(run, parts, batch_size):
     return as_status(run.syncer.status()), [len(trainer.recorder.batches) for trainer in trainers]
 
 
+@pytest.mark.filterwarnings("ignore:The data of learners")
 def test_planted_overlap_reaches_the_terminal_status_and_summary(run, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
     run = run(expected_learners=2, min_quorum=2)
@@ -36,6 +37,7 @@ def test_planted_overlap_reaches_the_terminal_status_and_summary(run, monkeypatc
     assert latest_run(run.directory).facts.trained_sample.num_entries == status.overlap.num_sampled
 
 
+@pytest.mark.filterwarnings("ignore:The data of learners")
 @pytest.mark.parametrize("remedy", [None, "seed", "shard_dataset"])
 def test_remedies_remove_the_overlap_of_an_unseeded_shuffle(run, remedy, no_spare_data):
     run = run(expected_learners=2, min_quorum=2)

@@ -114,6 +114,7 @@ def test_old_host_stops_mirroring_after_a_restore(tmp_path):
     assert contents(tmp_path / "mirror") == before
 
 
+@pytest.mark.filterwarnings("ignore:.*is training a run that is neither")
 def test_running_learners_outlast_a_syncer_whose_mirror_is_not_mounted(tmp_path):
     world, enough = start(tmp_path)
     wait_until(lambda: world.syncer.status()["mirror_step"], "an upload")

@@ -1,7 +1,6 @@
 """Tests for learners that restart from a checkpoint which they saved while the syncer was down."""
 
 import copy
-import re
 
 import pytest
 import torch
@@ -9,7 +8,7 @@ from children import wait_until
 from in_process_world import RestartWorld, make_model, parameters
 
 from hf_diloco import DiLoCoPlugin
-from hf_diloco.errors import UndeliveredWorkError
+from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError
 from hf_diloco.learner.leader import Leader
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol.saved_work import SavedFragment, SavedWork, SentWork, Work
@@ -83,10 +82,9 @@ def test_checkpoint_is_merged_once_however_often_it_is_resumed(world, checkpoint
     assert tokens(world) == (STEPS * TOKENS, 0)
 
 
-def test_steps_are_reported_as_lost_if_the_script_does_not_load_their_weights(world, checkpoint, caplog):
-    learner = join(world, make_model(), checkpoint[1])
-    of_learner = "\n".join(text for name, _, text in caplog.record_tuples if name == "hf_diloco.learner.exchange")
-    assert re.search(f"holds about {STEPS} steps .* did not resume from it", of_learner)
+def test_steps_are_reported_as_lost_if_the_script_does_not_load_their_weights(world, checkpoint):
+    with pytest.warns(DiLoCoWarning, match=f"holds about {STEPS} steps .* did not resume from it"):
+        learner = join(world, make_model(), checkpoint[1])
     assert (learner.global_step, learner.is_checkpoint_ahead) == (0, True)
     learner.close()
     world.kill_syncer()

@@ -129,7 +129,7 @@ class Exchange:
         self._pins = pins  # whether updates go to an accelerator
         self._buffers = BufferRecycler(max_spares=1 if pins else 2)  # the unpinned results of one `decoded` call
         self._shapes = dict(hello.shapes)
-        self._notices: set[str] = set()  # already logged; a restarted syncer repeats them
+        self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
         self._has_news = False  # the state has changed since the last pause
         self._changed = threading.Condition()
@@ -171,6 +171,10 @@ class Exchange:
 
     def last_error(self) -> str | None:
         return self._link.last_error()
+
+    def notices(self) -> list[str]:
+        """Return the user-facing notices received from the syncer since the last call."""
+        return [self._notices.get() for _ in range(self._notices.qsize())]
 
     def distribute(self, cursor: DataCursor) -> None:
         """Create the client that requests training data assignments from the syncer."""
@@ -345,9 +349,8 @@ class Exchange:
                 self.send(probe, _incompressible(probe.num_bytes) if probe.num_bytes else None)
         if request := self.constants.handle(message, payload):
             self.send(request)
-        if isinstance(message, ms.Notice) and message.text not in self._notices:
-            self._notices.add(message.text)
-            logger.warning("%s", message.text)
+        if isinstance(message, ms.Notice):
+            self._notices.put(message.text)
         elif isinstance(message, ms.SendContentKeys) and self.with_content_keys is not None:
             spec = self.with_content_keys()
             with self._changed:

@@ -197,6 +197,7 @@ class Leader(Rank):
 
     def _joining(self) -> Control:
         self._exchange.check()
+        self._show_notices()
         if self.interrupted:
             return Control.ABORT
         if self._exchange.progress.has_begun and self._exchange.constants.is_complete and self._ranks.is_idle:
@@ -251,6 +252,7 @@ class Leader(Rank):
         self._overwrite_check.after_merges()
         if control is Control.FAILED:
             exchange.check()
+        self._show_notices()
         progress.counters.paused_seconds += time.monotonic() - began_at
         return control is not Control.STOP and self._has_steps_left
 
@@ -424,6 +426,10 @@ class Leader(Rank):
             self._exchange.check()
         if self._ranks.size > 1:
             self._boundary(Plan())  # with several ranks, the counts are recorded one boundary later
+
+    def _show_notices(self) -> None:
+        for text in self._exchange.notices():
+            warnings.warn(text, DiLoCoWarning, stacklevel=3)
 
     def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
         """Wait for the run to end while exchanging the remaining updates, then load the final global parameters.
