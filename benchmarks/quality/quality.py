@@ -84,6 +84,8 @@ TABLES = {
         Row("No flags", Setup("adamw")),
         _recipe(preset="paper"),
         _recipe(preset="paper", outer_lr=0.7, outer_momentum=0.6),
+        _recipe(preset="paper", outer_lr=1.0, outer_momentum=0.3),
+        _recipe(preset="paper", outer_lr=0.4, outer_momentum=0.8),
     ],
 }
 

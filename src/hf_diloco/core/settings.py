@@ -131,7 +131,8 @@ class SyncerConfig:
         _DefaultText("balanced"),
         "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
         "balanced (orthogonal, adapted to the size and persistence of each update), rda-per-tensor (as in the paper), "
-        "average, or your own as module:function. If an outer optimizer setting is given, the default is rda.",
+        "average, or your own as module:function. Only balanced also clips gradients as for the combined batch. "
+        "If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
         _DefaultText("carry"),
