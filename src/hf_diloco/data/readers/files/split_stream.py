@@ -89,7 +89,7 @@ class SplitStream:
         components: The sources of a mixture, in the order of the script.
         ends_with_first: Whether an epoch of a mixture ends when its first component does, rather than its last.
         is_legacy: Set this to replay a tape of release 0.4.0. There, a row that could not be decoded ended its file,
-            and the turns of a mixture could depend on the size of Parquet row groups.
+            and the turns of a mixture could depend on the size of Parquet row groups and of shuffle buffers.
 
     Raises:
         NotSplittableError: Reading the files separately would change which examples the stream yields.
@@ -291,7 +291,7 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally, *, is_legacy: bool = F
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
             stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
-            stage = _with_counted_buffer(stage, tally) if is_mixed else stage
+            stage = _with_counted_buffer(stage, tally) if is_mixed and not is_legacy else stage
         if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
             stage = GuardedMap(stage, tally)
         elif kind == "FormattedExamplesIterable" and _decodes(stage) and not is_legacy:
