@@ -96,7 +96,7 @@ def test_muon_matches_pytorch(tasks):
     torch.testing.assert_close(ours, expected, rtol=0, atol=5e-3)  # PyTorch computes in bf16
 
 
-@pytest.mark.parametrize("task", ["sft", "lora", "dpo", "grpo", "reward"])
+@pytest.mark.parametrize("task", ["sft", "lora", "dpo", "lora_dpo", "grpo", "reward"])
 def test_one_learner_post_trains_like_the_baseline(quality, task):
     plain = train(quality, task, num_learners=1, data_parallel=True)
     ours = train(quality, task, num_learners=1, settings={"wire_format": "fp32"})

@@ -125,6 +125,18 @@ class Dpo(_Pairwise):
         return float(self._held_out_margins().mean())
 
 
+class LoraDpo(Lora, Dpo):
+    """Direct preference optimization of a LoRA adapter."""
+
+    def prepare(self) -> None:
+        Lora.prepare(self)
+        Dpo.prepare(self)
+
+    def score(self) -> float:
+        self._merge_adapters()
+        return super().score()
+
+
 class RewardModel(_Pairwise):
     """A new head on the last token. It takes the place of the language model's row for an unused character."""
 
@@ -176,4 +188,4 @@ class Grpo(FineTuning):
         return 1 - self.score()
 
 
-METHODS = {"sft": FineTuning, "lora": Lora, "dpo": Dpo, "grpo": Grpo, "reward": RewardModel}
+METHODS = {"sft": FineTuning, "lora": Lora, "dpo": Dpo, "lora_dpo": LoraDpo, "grpo": Grpo, "reward": RewardModel}

@@ -71,7 +71,9 @@ def _recipe(**settings: object) -> Row:
 
 
 TABLES = {
-    "post_training": _grid(sft="SFT", lora="SFT with LoRA", dpo="DPO", grpo="GRPO", reward="Reward model"),
+    "post_training": _grid(
+        sft="SFT", lora="SFT with LoRA", dpo="DPO", lora_dpo="DPO with LoRA", grpo="GRPO", reward="Reward model"
+    ),
     "pretraining": [
         Row("AdamW, 3,000 steps", Setup("english"), max_change=0.01),
         Row("AdamW, 6,000 steps", Setup("long"), max_change=0.01),

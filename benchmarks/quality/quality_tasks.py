@@ -76,6 +76,7 @@ TASKS = {
     "sft": replace(_TUNING, post_training="sft", text="torch", first_lr=4e-3),
     "lora": replace(_TUNING, post_training="lora", text="torch", first_lr=16e-3),
     "dpo": replace(_TUNING, post_training="dpo"),
+    "lora_dpo": replace(_TUNING, post_training="lora_dpo", first_lr=4e-3),
     "grpo": replace(_TUNING, post_training="grpo"),
     "reward": replace(_TUNING, post_training="reward"),
 }

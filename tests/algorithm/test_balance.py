@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
-from hf_diloco.algorithm.balance import measure_balance
+from hf_diloco.algorithm.balance import measure_balance, relative_rank
 from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
@@ -38,6 +38,34 @@ def test_singular_values_of_the_step(arithmetic, name, num_learners, weight, cos
     arithmetic.step_and_publish(fragment, optimizer, update, num_learners, value.clone(), "bf16")
     expected = torch.tensor([dominant] + [weak] * 31).float().diag()
     torch.testing.assert_close(weight - value.view(32, 32), expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize("arithmetic", [Arithmetic(), FusedArithmetic(Pool(1))], ids=lambda one: one.name)
+@pytest.mark.parametrize(("size", "boost"), [(0.05, 1.5), (0.5, 1.0)])
+def test_all_directions_of_an_adapter_get_the_same_boost(arithmetic, size, boost):
+    layout = FragmentLayout.build({"factor": (8, 512)}, 1)
+    (fragment,) = layout.fragments
+    value, update = torch.ones(4096), (SINGULAR_VALUES[:8, None] * torch.eye(8, 512)).flatten()
+    update *= size * value.norm() / update.norm()
+    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
+    optimizer.load_state_dict({"value": update})
+    arithmetic.step_and_publish(fragment, optimizer, update.clone(), 4, value.clone(), "bf16")
+    torch.testing.assert_close(1 - value, boost * update)
+
+
+@pytest.mark.parametrize(
+    ("shapes", "expected"),
+    [
+        pytest.param([(16, 768), (768, 16), (768, 768), (768,)], 1 / 48, id="LoRA and a head"),
+        pytest.param([(4, 320, 3, 3), (320, 4, 1, 1)], 1 / 80, id="LoRA of a convolution"),
+        pytest.param([(8192, 8192), (1024, 8192)] * 2 + [(8192, 28672)] * 3, 1, id="grouped queries"),
+        pytest.param([(64, 64, 3, 3), (128, 64, 3, 3), (2, 128)], 1, id="convolutions"),
+        pytest.param([(8, 512, 1024), (8, 1024)], 1, id="experts and a router"),
+        pytest.param([(), (5,), (0, 0)], 1, id="no matrix"),
+    ],
+)
+def test_adapters_are_recognized_by_their_shapes(shapes, expected):
+    assert relative_rank(shapes) == expected
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])

@@ -12,6 +12,11 @@ Over a small update the loss is nearly linear, so any direction that is shortene
 continues the previous ones is already carried on by the inner momentum, and overshoots if it is extrapolated too. In a
 large update that does not, the dominant directions oscillate and the progress is in the weak ones.
 
+A low-rank adapter, such as LoRA, is never orthogonalized. Each of its two factors learns in proportion to the other,
+so a dominant direction that misses the boost in both falls further behind at every step. Its update also changes the
+layer less than it changes the factors, by about √(rank / width), and counts as that much smaller. It gets less
+momentum, which would overshoot at high rates.
+
 The cases are interpolated. After changing a constant, run benchmarks/quality/quality.py. Stored runs replay only with
 the constants that they were trained with, so new ones need a new name for the rule.
 """
@@ -19,6 +24,8 @@ the constants that they were trained with, so new ones need a new name for the r
 from __future__ import annotations
 
 import math
+import statistics
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +35,7 @@ from torch import Tensor
 _SMALL_SIZE = 0.01  # ‖Δ‖ / ‖Θ‖
 _LARGE_SIZE = 0.03
 _PERSISTENT_COSINE = 0.25  # between Δ and the outer momentum
+_MAX_ADAPTER_RANK = 1 / 8  # of the width; the median layer of a whole model has about 1 / 4
 _NUM_SAMPLES = 8192  # estimates the cosine of a dense update to about 0.01, without a pass over the fragment
 
 
@@ -39,10 +47,17 @@ class Balance(NamedTuple):
     kept_length: float = 0.0  # the share of its length that every direction has at least, after the boost
 
 
-def measure_balance(delta: Tensor, value: Tensor, momentum: Tensor | None) -> Balance:
-    """Return the coefficients for a merged update, given the global value and the momentum buffer, if there is one."""
+def relative_rank(shapes: Iterable[Sequence[int]]) -> float:
+    """Return rank / width if most trainable matrices are as thin as the factors of an adapter, and 1 otherwise."""
+    sides = [sorted(shape)[-2:] for shape in shapes if len(shape) > 1 and min(shape) > 0]
+    typical = statistics.median_high([shorter / longer for shorter, longer in sides] or [1.0])
+    return typical if typical <= _MAX_ADAPTER_RANK else 1.0
+
+
+def measure_balance(delta: Tensor, value: Tensor, momentum: Tensor | None, rank: float = 1.0) -> Balance:
+    """Return the coefficients for a merged update, given the global value, any momentum and the `relative_rank`."""
     update = _sample(delta)
-    size = _norm(update) / _norm(_sample(value))
+    size = math.sqrt(rank) * _norm(update) / _norm(_sample(value))
     largeness = _ramp(size, _SMALL_SIZE, _LARGE_SIZE)
     cosine = 0.0
     if momentum is not None:
@@ -51,7 +66,7 @@ def measure_balance(delta: Tensor, value: Tensor, momentum: Tensor | None) -> Ba
     damping = largeness * _ramp(cosine, 0.0, _PERSISTENT_COSINE)
     return Balance(
         boost_factor=1 - damping,
-        momentum_factor=1 - damping / 2,
+        momentum_factor=1 - damping / 2 if rank == 1 else (1 - damping) / 2,
         kept_length=1 - largeness * (1 - max(cosine, 0.0)),
     )
 

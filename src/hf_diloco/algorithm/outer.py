@@ -29,7 +29,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_diloco.algorithm.balance import Balance, measure_balance
+from hf_diloco.algorithm.balance import Balance, measure_balance, relative_rank
 from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.algorithm.orthogonalize import is_classifier, is_orthogonalized, orthogonalize_
@@ -82,6 +82,7 @@ class OuterOptimizer:
         self._boost = 0.0
         self._boosts_fully = False
         self._is_balanced = False
+        self._relative_rank = 1.0
 
     @classmethod
     def for_fragment(
@@ -96,7 +97,9 @@ class OuterOptimizer:
         optimizer._boost = config.outer_boost
         optimizer._boosts_fully = config.merge == "auto" and is_classifier(layout.shapes)
         optimizer._is_balanced = config.merge == "balanced"
-        if is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
+        if optimizer._is_balanced:
+            optimizer._relative_rank = relative_rank(layout.shapes.values())
+        if optimizer._relative_rank == 1 and is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment)
         return optimizer
 
@@ -143,7 +146,7 @@ class OuterOptimizer:
         value = self._values[name]
         balance = Balance()
         if self._is_balanced and num_learners > 1 and delta is not None:
-            balance = measure_balance(delta, value, self._buffers.get(name))
+            balance = measure_balance(delta, value, self._buffers.get(name), self._relative_rank)
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
         boost = 1 + self._boost * boost_share * balance.boost_factor

@@ -141,7 +141,7 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     for name, rate in (("a learner", mbit), (syncer, mbit * site.num_learners * needs.shard_fraction)):
         direction = "each way"
         if needs.uploads != needs.merges:
-            direction = f"of merges and {_figures(rate * needs.uploads / needs.merges)} of updates"
+            direction = f"from the syncer and {_figures(rate * needs.uploads / needs.merges)} to it"
         yield f"network of {name}", f"{_figures(rate)} Mbit/s {direction} in steady state"
         if early:
             factor = needs.traffic(statistics.fmean(early)) / needs.per_step
