@@ -80,6 +80,17 @@ def test_fixed_format_is_kept(config):
     assert {plan.download_format, *(one.wire_format for one in plan.uploads.values())} == {config.wire_format}
 
 
+@pytest.mark.parametrize(
+    ("num_fast", "num_slow", "expected"),
+    [(2, 2, (Role.OCCASIONAL, "int2", 35)), (3, 1, (Role.TOO_SLOW, "bf16", 24)), (8, 2, (Role.TOO_SLOW, "bf16", 24))],
+)
+def test_small_minority_does_not_slow_down_the_merges(num_fast, num_slow, expected):
+    plan = plan_links(SyncerConfig(), links(*[1000] * num_slow, *[1] * num_fast))
+    assert (plan.uploads[0].role, plan.download_format, round(plan.interval)) == expected
+    improved = links(*[4.99 * plan.max_download_steps] * num_slow, *[1] * num_fast)
+    assert plan_links(SyncerConfig(), improved, plan).uploads[0].role is Role.OCCASIONAL
+
+
 def test_lone_learner_keeps_its_precision():
     assert plan_links(SyncerConfig(), links(260)).uploads[0].wire_format == "bf16"
 

@@ -4,7 +4,8 @@ Precision is cheap to give up and freshness is not (benchmarks/network/worth.py)
 smallest format does not fit, and a finer format is used only if it leaves the link idle for most of the interval.
 
 The fastest links set the interval. A learner with a slower upload takes part in fewer merges. Every learner has to
-download every merge, so the slowest download that can follow the run determines the format of all downloads.
+download every merge, so the slowest download that can follow the run determines the format of all downloads. A very
+slow one costs the others about 2 % of loss, so the run adapts to it only if such learners add more than that.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ _DOWNLOAD_LOAD = 0.8  # leaves room for a learner that has to catch up
 _MIN_ROUND_TRIPS = 1.5  # per interval; with few fragments, a fragment's upload and download cannot overlap
 _SIMILAR = 1.5  # a link that needs at most this many times the interval of the fastest ones counts as one of them
 _MAX_DOWNLOAD_STRETCH = 1.6  # of the interval, so that a slower link can follow
+ORDINARY_DOWNLOAD = 4.0  # in bf16, as a multiple of the interval; the run adapts to this even for one learner
+_MIN_SLOW_SHARE = 1 / 3  # of the learners, for the run to adapt to downloads that take longer
 _MAX_PARTNER_STRETCH = 8.0  # of the interval, so that the fastest learner does not merge alone
 _HYSTERESIS = 1.3  # by which a measurement must pass a threshold to undo an earlier choice
 
@@ -113,6 +116,10 @@ def plan_links(
     stretch = _MAX_DOWNLOAD_STRETCH * _DOWNLOAD_LOAD if config.is_automatic("sync_every") else 1.0
     max_download_steps = stretch * interval / relative_size(smallest)
     followers = pace_setters | _followers(links, max_download_steps, previous)
+    ordinary = pace_setters | _followers(links, ORDINARY_DOWNLOAD * interval, previous)
+    num_slow = max(len(followers - ordinary), 1)  # without any, the limit is the one that the first would face
+    if not fixed_format and num_slow / (len(ordinary) + num_slow) < _MIN_SLOW_SHARE:
+        followers, max_download_steps = ordinary, ORDINARY_DOWNLOAD * interval
     download_steps = max(links[who].download for who in followers)
     interval = max(interval, download_steps * relative_size(smallest) / _DOWNLOAD_LOAD)
 

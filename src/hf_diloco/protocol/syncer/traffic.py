@@ -9,7 +9,15 @@ from collections.abc import Collection, Iterable, Sequence
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.link_meter import NOISE_SECONDS
 from hf_diloco.protocol.messages import Message, Probe, Stamped, Version
-from hf_diloco.protocol.syncer.link_policy import LinkPlan, LinkSteps, Role, UploadPlan, plan_links, relative_size
+from hf_diloco.protocol.syncer.link_policy import (
+    ORDINARY_DOWNLOAD,
+    LinkPlan,
+    LinkSteps,
+    Role,
+    UploadPlan,
+    plan_links,
+    relative_size,
+)
 from hf_diloco.protocol.syncer.members import Member, Members
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -79,7 +87,7 @@ class Traffic:
         upload = self.model_seconds(member.upload_meter.seconds_per_byte) / self.step_seconds
         download = self.model_seconds(member.download_seconds_per_byte) / self.step_seconds
         if member.download_seconds_per_byte is None:  # assume a symmetric link, but do not slow the run for a guess
-            download = min(upload, 4 * self._config.sync_every)
+            download = min(upload, ORDINARY_DOWNLOAD * self._config.sync_every)
         before = self._links.get(member.learner_id, LinkSteps())
         return LinkSteps(_steady(upload, before.upload), _steady(download, before.download))
 
