@@ -19,6 +19,7 @@ from hf_diloco.links.direct import flow_control
 from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, FrameKind, Outgoing
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
+from hf_diloco.links.port.handshake import keep_alive
 from hf_diloco.links.port.stream import Stream, StreamError
 from hf_diloco.links.port.stripe import CHUNK_BYTES, CHUNK_HEADER, MAX_STREAMS, Stripe, num_streams_for
 
@@ -261,6 +262,14 @@ def test_too_many_streams_or_missing_chunk_raises():
         peers[0].sendall(chunks(b"x", first=1 << 40))
         assert "chunk 0 is still outstanding" in str(failures.get(timeout=DEADLINE_SECONDS))
         assert not lane._arrived
+
+
+def test_data_stream_has_no_kernel_timeout_that_a_slow_proxy_would_exceed():
+    with socket.create_server(("127.0.0.1", 0)) as server, contextlib.closing(Stripe(0.1, 60, print)) as stripe:
+        sock = socket.create_connection(server.getsockname())
+        keep_alive(sock, 60)
+        stripe.add(sock)
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 0
 
 
 def test_stream_failure_is_reported_before_the_peer_can_see_a_shutdown():

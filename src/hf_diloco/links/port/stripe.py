@@ -50,6 +50,12 @@ def limit_unsent_bytes(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
 
 
+def _allow_closed_window(sock: socket.socket) -> None:
+    """Turn off TCP's own timeout, which also ends a healthy connection while a slow proxy empties its buffer."""
+    with contextlib.suppress(OSError):  # not a TCP socket, or already closed
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+
+
 class Stripe:
     """A bidirectional byte stream over several sockets. One thread may call `send` while another calls `receive`.
 
@@ -95,6 +101,7 @@ class Stripe:
             if self._over.is_set() or len(self._streams) == MAX_STREAMS:
                 sock.close()
                 raise StreamError("the connection has ended or has too many streams")
+            _allow_closed_window(sock)
             stream = Stream(sock, self._stall_seconds)
             self._streams.append(stream)
             monitor = [self._watch_rate] if len(self._streams) == 2 else []
