@@ -128,7 +128,9 @@ def test_all_traffic_is_encrypted(secured: tuple[NetworkSyncerLinks, str], netwo
             assert is_whole(received)
             received.release()
         assert recorder.num_bytes > 6 * payload.numel()
-        assert recorder.first_bytes == [b"\x16"] * 10  # one control connection, three for each of ctl, up, down
+        # One control connection, and three for each of ctl, up and down. A longer round trip adds data streams.
+        assert len(recorder.first_bytes) >= 10
+        assert set(recorder.first_bytes) == {b"\x16"}
         assert not recorder.saw_plaintext
     finally:
         link.close()
