@@ -42,7 +42,15 @@ FIXED: dict[int, list[dict[str, Any]]] = {
     260: [{"wire_format": "int2", "sync_every": 40}, {"wire_format": "int4", "sync_every": 72}],
     1000: [{"wire_format": "int2", "sync_every": 148}, {"wire_format": "int4", "sync_every": 272}],
 }
-MIXES = [(10, 10, 260, 260), (10, 10, 1000, 1000), (10, 10, 60, 60), (260, 260, 1000, 1000)]
+MIXES = [
+    (10, 10, 60, 60),
+    (10, 10, 260, 260),
+    (10, 10, 1000, 1000),
+    (260, 260, 1000, 1000),
+    (10, 10, 10, 260),
+    (10, 10, 10, 1000),
+    (10, 10, 1000),
+]
 ROWS = [*((link,) * 4 for link in FIXED), *MIXES]
 
 

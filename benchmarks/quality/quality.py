@@ -37,7 +37,7 @@ class Row:
 
     label: str
     setup: Setup
-    divisor: int = 1  # of the best learning rate
+    divisor: int = 1  # of the baseline's best learning rate
     max_change: float = math.inf  # in the loss of pre-training
 
     @property
@@ -49,9 +49,13 @@ class Row:
         """The setup whose best learning rate is used. Only a run with explicit settings gets its own."""
         return self.setup if self.setup.settings else self.baseline
 
+    def rate(self, results: Results) -> float:
+        """Return the learning rate of hf-diloco."""
+        return results.best_rate(self.tuned) / (1 if self.setup.settings else self.divisor)
+
     def runs(self, results: Results) -> tuple[list[Result], list[Result]]:
         """Return the runs of hf-diloco and of data-parallel training that have the same seeds."""
-        ours = results.at(self.setup, results.best_rate(self.tuned) / self.divisor)
+        ours = results.at(self.setup, self.rate(results))
         theirs = results.at(self.baseline, results.best_rate(self.baseline) / self.divisor)
         return with_seeds_of(ours, theirs), with_seeds_of(theirs, ours)
 
@@ -67,7 +71,8 @@ def _grid(**labels: str) -> list[Row]:
 
 def _recipe(**settings: object) -> Row:
     flags = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in settings.items())
-    return Row(f"`{flags}`", Setup("adamw", settings=settings))
+    # The best rate on the seed of the search is unstable on others, which would flatter every recipe.
+    return Row(f"`{flags}`" if flags else "No flags", Setup("adamw", settings=settings), divisor=2)
 
 
 TABLES = {
@@ -83,7 +88,7 @@ TABLES = {
         *_grid(adamw="AdamW", muon="Muon", experts="Experts"),
     ],
     "recipes": [
-        Row("No flags", Setup("adamw")),
+        _recipe(),
         _recipe(preset="paper"),
         _recipe(preset="paper", outer_lr=0.7, outer_momentum=0.6),
         _recipe(preset="paper", outer_lr=1.0, outer_momentum=0.3),
@@ -157,7 +162,7 @@ def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches
                 results.search(row.tuned)
             for divisor in _CURVE_DIVISORS if row.setup.task in METHODS else [row.divisor]:
                 results.measure(row.baseline, results.best_rate(row.baseline) / divisor, seed)
-            results.measure(row.setup, results.best_rate(row.tuned) / row.divisor, seed)
+            results.measure(row.setup, row.rate(results), seed)
 
 
 def main() -> int:
