@@ -19,7 +19,7 @@ def test_manual_shows_the_stored_results(monkeypatch):
     results = worth.Results(directory / "worth_results.jsonl", "english", download_factor=5)
     page = (ROOT / "docs" / "tuning.md").read_text(encoding="utf-8")
     rows = re.findall(r"^(\| (\d+(?:, \d+)+) \| (\d) \|.*)", page, re.MULTILINE)
-    assert len(rows) >= 5
+    assert len(rows) == len(worth.ROWS)
     for line, links, num_seeds in rows:
         seeds = range(1, int(num_seeds) + 1)
-        assert worth.row(results, [*map(int, links.split(", "))], seeds, searches=False) == line
+        assert worth.row(results, [*map(int, links.split(", "))], seeds) == line

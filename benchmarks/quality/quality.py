@@ -92,7 +92,6 @@ TABLES = {
         _recipe(preset="paper"),
         _recipe(preset="paper", outer_lr=0.7, outer_momentum=0.6),
         _recipe(preset="paper", outer_lr=1.0, outer_momentum=0.3),
-        _recipe(preset="paper", outer_lr=0.4, outer_momentum=0.8),
     ],
 }
 
