@@ -154,6 +154,7 @@ def _serve(
     """Run the syncer and export the model. Return whether the run finished."""
     from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
     from hf_diloco.syncer.service import Syncer
+    from hf_diloco.syncer.status.builder import refresh_final_status
 
     timeout = config.link_timeout_seconds
     links = NetworkSyncerLinks(
@@ -170,12 +171,8 @@ def _serve(
         display.message("To train it further, pass --extend and raise its epochs, steps or tokens.")
         if warning := service.mirror.finish(is_finished=True):  # in case the last upload failed
             display.message(warning, style="yellow")
-        if status := directory.load_status():
-            if status.state != "finished":  # it was written during a rollback or an extension that never took effect
-                status = as_status(service.status())
-                status.learners_needed = status.learners_here = status.seconds_since_merge = None
-            status.state, status.written_at = "finished", None
-            service.mirror.describe(status)
+        if stored := directory.load_status():
+            status = refresh_final_status(stored, as_status(service.status()), service.mirror)
             with contextlib.suppress(OSError):
                 write_status(directory.status, status.to_dict())
         return True

@@ -67,6 +67,16 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     return status
 
 
+def refresh_final_status(stored: Status, built: Status, mirror: Mirror) -> Status:
+    """Return the status to store when a syncer finds that its run has ended, and exits without serving it."""
+    status = stored
+    if stored.state != "finished":  # it was written during a rollback or an extension that never took effect
+        status = msgspec.structs.replace(built, learners_needed=None, learners_here=None, seconds_since_merge=None)
+    status = msgspec.structs.replace(status, state="finished", written_at=None)
+    mirror.describe(status)
+    return status
+
+
 def _while_waiting(process: SyncerProcess, now: float) -> Status:
     config = process.config
     if process.resumption.saved is not None:
