@@ -3,8 +3,9 @@
 The callback turns a plain SFT script into a learner and distributes the data. Only the adapter is synchronized
 and exported to ``RUN_DIR/model``. Requires ``pip install trl peft``.
 
-    python examples/sft_lora.py --model_name_or_path MODEL --dataset_name DATASET --use_peft --output_dir out
-    hf-diloco launch --num-learners 2 examples/sft_lora.py --model_name_or_path MODEL --dataset_name DATASET --use_peft
+    RECIPE="--model_name_or_path HuggingFaceTB/SmolLM2-135M-Instruct --dataset_name trl-lib/Capybara --use_peft"
+    python examples/sft_lora.py $RECIPE --output_dir out
+    hf-diloco launch --num-learners 2 examples/sft_lora.py $RECIPE --output_dir out
 """
 
 from __future__ import annotations

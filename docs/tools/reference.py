@@ -45,7 +45,7 @@ def _settings() -> Iterator[str]:
         "Pass these to `hf-diloco launch` or `hf-diloco syncer`, or use the fields of `SyncerConfig` in Python. With "
         "`launch`, `--expected-learners` and `--data-shards` default to `--num-learners`. A resumed run keeps its "
         "stored settings. To reset one that can change, pass `auto`, as in `--outer-lr auto` (except for `--mirror` "
-        "and `--total-steps`)."
+        "and `--total-steps`). If the run's preset has that setting, it returns to the preset's value."
     )
     yield _table(
         ["Flag and field", "Default", "Can change on resume", "Description"],
@@ -77,7 +77,10 @@ def _settings() -> Iterator[str]:
 
 
 def _option(param: Any) -> list[str]:
-    names = [param.metavar or param.name.upper()] if param.param_type_name == "argument" else param.opts
+    if param.param_type_name == "argument":
+        names = [param.metavar or param.name.upper()]
+    else:
+        names = [*param.opts, *param.secondary_opts]
     if isinstance(param.show_default, str):
         default = param.show_default
     else:

@@ -134,5 +134,6 @@ def test_implied_settings_are_announced():
     summary, notice = announced(SyncerConfig(outer_lr=1.0))
     assert "rda merge, unscaled weight decay; outer SGD (lr 1, momentum auto, boost 0)" in summary
     assert "--outer-lr also selects --merge rda --outer-boost 0.0 --weight-decay-exponent 0.0" in notice
+    assert notice.endswith("pass --outer-lr auto. A resume cannot change the scaling of the weight decay.")
     for config in (DEFAULT, SyncerConfig(preset="paper", outer_lr=0.5), SyncerConfig(merge="rda")):
         assert len(announced(config)) == 1

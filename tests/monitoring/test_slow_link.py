@@ -25,7 +25,7 @@ def test_wrapped_line_is_printed_whole_if_a_part_of_it_changes(monkeypatch):
     output.due(as_status(SLOW))
     first, continuation = output.due(as_status(SLOW | {"outer_step": 300}))
     assert "step 300" in first
-    assert continuation.endswith("--wire-format auto")
+    assert continuation.endswith("--wire-format auto (int2 if the run has a preset)")
 
 
 @pytest.mark.parametrize(
@@ -43,3 +43,11 @@ def test_doctor_applies_the_policy_of_the_run(rate, others, sends, remedy):
     finding = _bandwidth(as_status(SLOW | run | {"automatic_settings": ["wire_format", "sync_every"]}), rate, rate)
     assert sends in finding[1]
     assert finding[2].rpartition(". ")[2] == remedy
+
+
+@pytest.mark.parametrize(("wire_format", "is_advised"), [("bf16", True), ("int2", False)])
+def test_doctor_advises_another_format_only_if_a_smaller_one_exists(wire_format, is_advised):
+    run = {"model_bytes": 4_000_000, "step_seconds": 1.0, "wire_format": wire_format}
+    remedy = _bandwidth(as_status(SLOW | run), 1e3, 1e3)[2]
+    assert remedy.startswith("That is too slow")
+    assert ("--wire-format" in remedy) == is_advised

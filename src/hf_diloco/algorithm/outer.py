@@ -58,7 +58,7 @@ class OuterOptimizer:
         values: The fp32 global parameters by name. They are updated in place, so they may be in shared memory.
         lr: Outer learning rate. With 1 and no momentum, the global parameters become the merged local parameters.
         momentum: Momentum factor. 0 disables momentum, and ``None`` derives it from the number of merged learners.
-        nesterov: Whether to use Nesterov momentum.
+        nesterov: Whether to use Nesterov momentum. Runs always do; the argument is kept for compatibility.
 
     Raises:
         ValueError: A parameter is not fp32, or ``lr`` is negative.

@@ -32,7 +32,8 @@ from hf_diloco.links.port.route import (
 )
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
-from hf_diloco.protocol.syncer.link_policy import LinkSteps, Role, plan_links
+from hf_diloco.monitoring.formatting import SMALLER_FORMAT_REMEDY
+from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, LinkSteps, Role, plan_links
 from hf_diloco.storage.status_file import Status, as_status
 
 _TIMEOUT_SECONDS = 10.0
@@ -208,8 +209,8 @@ def _bandwidth(status: Status, up: float, down: float) -> Finding:
         return "bandwidth", found, ""
     needed = decimal(int(model_per_step / plan.max_download_steps))
     remedy = f"That is too slow to help this run. Use a link that downloads {needed}/s"
-    if not config.is_automatic("wire_format"):
-        remedy += ", or resume the syncer with --wire-format auto"
+    if not config.is_automatic("wire_format") and config.wire_format != SMALLEST_FORMAT:
+        remedy += f", or {SMALLER_FORMAT_REMEDY}"
     return "bandwidth", found, f"{remedy}."
 
 

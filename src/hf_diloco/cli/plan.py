@@ -18,7 +18,7 @@ from hf_diloco.errors import ConfigError
 if TYPE_CHECKING:
     from hf_diloco.simulate.plan import Needs, Site
 
-_LONG_SYNC_EVERY = 240
+_LONG_SYNC_EVERY = 160  # about the longest interval that a run chooses in benchmarks/network/worth.py
 _COMPARABLE_GOODPUT = 0.95
 _EXAMPLE_NUM_STEPS = 10_000
 _MAX_ROUND_TRIP_MS = 10_000

@@ -81,7 +81,8 @@ class FragmentLayout:
         Args:
             shapes: Shape of each trainable tensor by name, with tied tensors listed once. Empty tensors get no slice.
             num_fragments: P in the paper. At most :func:`most_fragments`.
-            averaged: Names of tensors to merge by plain average instead of RDA.
+            averaged: Names of tensors to merge by plain average instead of RDA. Runs pass none; the argument is kept
+                for compatibility.
 
         Raises:
             ConfigError: ``num_fragments`` is out of range, a shape is negative, or ``averaged`` has an unknown name.

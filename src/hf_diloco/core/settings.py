@@ -16,7 +16,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.factories import is_factory_name, with_named_factories
 from hf_diloco.errors import ConfigError, Setting
 
-# Block layout of each wire format in core.codec: (values per block, bytes per block).
+# Block layout of each wire format in algorithm.codec: (values per block, bytes per block).
 WIRE_FORMATS = {"fp32": (1, 4), "bf16": (1, 2), "int8": (128, 130), "int4": (128, 66), "int2": (128, 36)}
 
 
@@ -116,7 +116,11 @@ class SyncerConfig:
         "Minimum number of learners (K) in a merge. With fewer connected, training continues and merges pause. "
         "Learners that finished or left permanently are not waited for. With 1, the fastest learner sets the pace.",
     )
-    expected_learners: int = _setting(DefaultNumber(1), "Number of learners to wait for before training starts.")
+    expected_learners: int = _setting(
+        DefaultNumber(1),
+        "Number of learners to wait for before training starts. If it is given, weight decay and gradient clipping "
+        "assume this many learners for the whole run, instead of following the number that are working.",
+    )
     start_timeout_seconds: float = _setting(
         300.0, "Start without the missing learners this long after the first learner is ready."
     )
@@ -147,7 +151,8 @@ class SyncerConfig:
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
-        "changes the direction of the outer step but not its length.",
+        "changes the direction of the outer step but not its length. The balanced merge rule lowers the default "
+        "for adapters, and for large updates that continue the earlier ones.",
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),

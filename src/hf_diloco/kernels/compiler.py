@@ -8,8 +8,8 @@ Vector widths and summation orders are explicit, and LLVM may not reorder floati
 does not change the results. A kernel compiles in tens of milliseconds, so no disk cache is needed. Kernels run without
 the GIL and do not check bounds, so callers must validate array sizes.
 
-Numba gives identical results, but has no vector types. With it, merges took 1.24 to 1.40 times as long, and a machine
-without its cache compiled for 18 s instead of 1 s. ``benchmarks/syncer/merge_rate.py --against 67ece8f`` runs it.
+Numba gives identical results, but has no vector types. Its merges are slower, and a machine without its cache takes
+far longer to compile them. ``benchmarks/syncer/merge_rate.py --against 67ece8f`` runs an implementation with Numba.
 """
 
 from __future__ import annotations

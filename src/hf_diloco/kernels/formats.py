@@ -1,4 +1,4 @@
-"""Kernel code for encoding and decoding one block of 128 values. Results match ``core.codec`` bitwise."""
+"""Kernel code for encoding and decoding one block of 128 values. Results match ``algorithm.codec`` bitwise."""
 
 from __future__ import annotations
 

@@ -21,6 +21,8 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
         if not config.outer_optimizer:
             resets = [f"{flag} auto" for flag in causes]
             notice += f" For the default merge, pass {' '.join(resets)}."
+        if "weight_decay_exponent" in implied_settings(config):
+            notice += " A resume cannot change the scaling of the weight decay."
         message(notice, "yellow")
 
 

@@ -22,6 +22,8 @@ _MAX_HOST_COLUMNS = 12
 MISSING = "-"
 _MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help
 _BARS = "▁▂▃▄▅▆▇█"
+# With a preset, "auto" restores the format of the preset.
+SMALLER_FORMAT_REMEDY = "resume with --wire-format auto (int2 if the run has a preset)"
 _BOTTLENECKS: dict[str | None, str] = {
     "cpu": "limited by the syncer's CPU: add cores or --syncer-shards, or resume with a higher --sync-every",
     "disk": "limited by the syncer's disk: use a faster --run-dir, or resume with a smaller --wire-format",
@@ -113,7 +115,7 @@ def merges_line(status: Status) -> str:
         parts += [_BOTTLENECKS[status.bottleneck]] if status.bottleneck in _BOTTLENECKS else []
         may_shrink = "wire_format" in status.automatic_settings or status.wire_format == "int2"
         if status.bottleneck == "network" and not may_shrink:
-            parts[-1] += ": resume with --wire-format auto"
+            parts[-1] += f": {SMALLER_FORMAT_REMEDY}"
     if status.state == "training" and status.learners_needed is not None:
         parts.append(f"waiting for {status.learners_needed} learners (min_quorum), {count(status.learners_here)} ready")
     if status.unavailable_shards and status.state != "waiting":

@@ -24,7 +24,7 @@ from hf_diloco.links.port import tls
 from hf_diloco.links.port.route import PROXY_VARIABLE, OnSocket, ProxyConfigError, join_address, open_tcp, proxy_for
 from hf_diloco.links.port.token import Token
 
-# Covers the handshake and core.messages. Raise it when the previous release could not take part in a run. The layout
+# Covers the handshake and the messages. Raise it when the previous release could not take part in a run. The layout
 # of _GREETING and _ANSWER never changes, so that any two releases can report the mismatch.
 LINK_PROTOCOL = 9
 _RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0", 2: "hf-diloco 0.2.0"}
