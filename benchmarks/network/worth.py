@@ -137,16 +137,18 @@ def worth(loss: float, data_parallel: Sequence[float]) -> str:
 def row(results: Results, links: Sequence[int], seeds: Sequence[int], *, searches: bool = True) -> str:
     """Compare equal links with their best fixed setting, and a mix with its fastest learners alone."""
     loss = results.mean(links, seeds)
+    baselines = [results.mean(num_machines, seeds) for num_machines in NUM_MACHINES]
     fastest = [link for link in links if link == min(links)]
     if len(fastest) < len(links):
-        label, reference = f"{_named(fastest)} alone", results.mean(fastest, seeds)
+        reference = results.mean(fastest, seeds)
+        label = f"{_named(fastest)} alone (worth {worth(reference, baselines)})"
     else:
         candidates = FIXED.get(links[0], [{"wire_format": "bf16"}])
         best = candidates[0]
         if searches:
             best = min(candidates, key=lambda settings: results.mean(links, [SEARCH_SEED], **settings))
         label, reference = f"`{_flags(best)}`", results.mean(links, seeds, **best)
-    machines = worth(loss, [results.mean(num_machines, seeds) for num_machines in NUM_MACHINES])
+    machines = worth(loss, baselines)
     merged = results.mean(links, seeds, "merged")
     change = loss / reference - 1
     return f"| {_named(links)} | {len(seeds)} | {loss:.3f} | {machines} | {merged:.0%} | {label} | {change:+.1%} |"
