@@ -3,6 +3,7 @@
 import importlib
 import re
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from benchmark_runs import BENCHMARKS
@@ -38,14 +39,22 @@ def test_table_compares_runs_of_the_same_seed(race):
     runs = [("DDP bf16", 1, 2.0, 60), ("DDP bf16", 2, 4.0, 80), ("LocalSGD", 1, 2.2, 30)]
     results = [result_of(race, race.Entry(system, {}, 200, seed), *end) for system, seed, *end in runs]
     assert race.table(results).splitlines()[2:] == [
-        "| DDP bf16 |  | 70.0 (60.0 to 80.0) | 3.000 (2.000 to 4.000) | +0.0 % | 3 MB |",
-        "| LocalSGD |  | 30.0 (30.0 to 30.0) | 2.200 (2.200 to 2.200) | +10.0 % | 3 MB |",
+        "| DDP bf16 |  | 70.0 (60.0 to 80.0) | 3.000 (2.000 to 4.000) | +0.0 % | 1.0 (1.0 to 1.0) | 3 MB |",
+        "| LocalSGD |  | 30.0 (30.0 to 30.0) | 2.200 (2.200 to 2.200) | +10.0 % | 1.9 (1.9 to 1.9) | 3 MB |",
     ]
 
 
-def test_every_system_raced_with_the_best_of_four_tuning_runs(race, recorded):
+def test_speedup_is_measured_at_the_higher_final_loss(race):
+    entry = race.Entry("LocalSGD", {}, 200, 1)
+    slow = replace(result_of(race, entry, 2.0), curve=[(0, 5.0), (20, 3.0), (40, 3.5), (60, 2.0)])
+    fast = result_of(race, entry, 2.75, seconds=10)
+    assert race.speedup(fast, slow) == pytest.approx(5)
+    assert race.speedup(slow, fast) == pytest.approx(1 / 5)
+
+
+def test_every_system_raced_with_the_best_of_five_tuning_runs(race, recorded):
     tuning = [one for one in recorded if one.entry.seed == race.TUNING_SEED]
-    assert Counter(one.entry.system for one in tuning) == dict.fromkeys(race.SYSTEMS, 4)
+    assert Counter(one.entry.system for one in tuning) == dict.fromkeys(race.SYSTEMS, 5)
     for system in race.SYSTEMS:
         best = min((one for one in tuning if one.entry.system == system), key=lambda one: one.final_loss)
         seeds = [one.entry.seed for one in race.by_label(recorded)[system] if one.entry.settings == best.entry.settings]

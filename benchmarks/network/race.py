@@ -8,7 +8,7 @@ its own link of 100 Mbit/s. So is the third host, which runs the syncer or torch
 any two hosts takes 50 ms. Needs root, gcc, iproute2 and two idle cores. VENV has torchft, torch and Transformers, and
 --docs needs matplotlib. Results are appended to a file, so an interrupted command can be resumed.
 
-Every system first gets four tuning runs on seed 0: three learning rates, and then one other change to the best of these
+Every system first gets five tuning runs on seed 0: four learning rates, and then one other change to the best of these
 runs. It races with the settings that gave the lowest loss. The peers are synchronous, so their loss does not depend on
 the link, and they are tuned on unlimited links to save time. hf-diloco is tuned on the links of the race.
 
@@ -20,12 +20,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import re
 import statistics
 import sys
 from collections.abc import Callable
 from dataclasses import asdict
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -36,11 +38,11 @@ Settings = dict[str, Any]
 DOCS = Path(__file__).parents[2] / "docs"
 TUNING_SEED, SEEDS = 0, [1, 2, 3]
 BASELINE = "DDP bf16"
-LEARNING_RATES = (5e-4, 1e-3, 2e-3)
+LEARNING_RATES = (5e-4, 1e-3, 1.4e-3, 2e-3)
 # The initial settings of each system, and the change that its last tuning run tries.
 SYSTEMS: dict[str, tuple[Settings, Settings]] = {
-    "DDP fp32": ({}, {"learning_rate": 1.4e-3}),
-    "DDP bf16": ({}, {"learning_rate": 1.4e-3}),
+    "DDP fp32": ({}, {"learning_rate": 1.2e-3}),
+    "DDP bf16": ({}, {"learning_rate": 1.2e-3}),
     "PowerSGD": ({"rank": 16}, {"rank": 32}),
     "LocalSGD": ({"interval": 50}, {"interval": 20}),
     "torchft": ({"interval": 16, "delay": 2, "alpha": 0.5, "momentum": 0.5}, {"interval": 8}),
@@ -74,21 +76,38 @@ def by_label(results: list[Result]) -> dict[str, list[Result]]:
     return groups
 
 
+def seconds_to_reach(result: Result, loss: float) -> float:
+    """Return when a run first reached a loss, interpolated between its snapshots."""
+    for (start, before), (end, after) in pairwise(result.curve):
+        if before > loss >= after:
+            return start + (end - start) * (before - loss) / (before - after)
+    return math.nan
+
+
+def speedup(result: Result, baseline: Result) -> float:
+    """Compare the times that two runs need to reach the higher of their final losses."""
+    loss = max(result.final_loss, baseline.final_loss)
+    return seconds_to_reach(baseline, loss) / seconds_to_reach(result, loss)
+
+
 def table(results: list[Result]) -> str:
     """Return each system's mean time, loss and traffic as Markdown. Differences are between runs of the same seed."""
-    baseline = {one.entry.seed: one.final_loss for one in results if one.entry.system == BASELINE}
+    baseline = {one.entry.seed: one for one in results if one.entry.system == BASELINE}
+    comparisons = [f"Loss against {BASELINE}", "Speedup at equal loss (range)"]
     rows = [
-        ["System", "Settings", "Seconds (range)", "Final loss (range)", f"Loss against {BASELINE}", "Traffic"],
-        ["---", "---", *["--:"] * 4],
+        ["System", "Settings", "Seconds (range)", "Final loss (range)", *comparisons, "Traffic"],
+        ["---", "---", *["--:"] * 5],
     ]
     for runs in by_label(results).values():
-        changes = [one.final_loss / baseline[one.entry.seed] - 1 for one in runs if one.entry.seed in baseline]
+        pairs = [(one, baseline[one.entry.seed]) for one in runs if one.entry.seed in baseline]
+        changes = [one.final_loss / other.final_loss - 1 for one, other in pairs]
         row = [
             runs[0].entry.system,
             ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in runs[0].entry.settings.items()),
             _mean_and_range([one.seconds for one in runs], ".1f"),
             _mean_and_range([one.final_loss for one in runs], ".3f"),
-            f"{100 * statistics.mean(changes):+.1f} %" if changes else "-",
+            f"{100 * statistics.mean(changes):+.1f} %" if pairs else "-",
+            _mean_and_range([speedup(*pair) for pair in pairs], ".1f") if pairs else "-",
             f"{statistics.mean(one.num_bytes for one in runs) / 1e6:,.0f} MB",
         ]
         rows.append(row)
