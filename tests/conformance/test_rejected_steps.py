@@ -8,6 +8,7 @@ from observed_script import BATCH_SIZE, Observer, adapter, make_trainer
 from transformers import TrainerCallback
 from two_ways import intended, under_learners
 
+from hf_diloco.errors import LearnerEvictedError
 from hf_diloco.storage.tape import read_tape
 
 pytestmark = [
@@ -40,7 +41,10 @@ def one_learner_diverges(worker):
     observer = Observer()
     trainer = make_trainer(worker, observer, Diverge(), size=SIZE, num_train_epochs=1)
     worker.attach(trainer)
-    trainer.train()
+    try:
+        trainer.train()
+    except LearnerEvictedError:  # the syncer gives up on learner 1 unless learner 0 finishes the epoch first
+        assert worker.index == 1
     return [epoch for epoch, _ in observer.record["rates"]]
 
 
