@@ -49,7 +49,8 @@ class SectionedCommand(TyperCommand):
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the options in sections, and leave out the uncommon ones unless all were requested."""
-        params = {param.name: param for param in self.get_params(ctx)}
+        # The internal name of --help depends on the release of Click.
+        params = {"help" if "--help" in param.opts else param.name: param for param in self.get_params(ctx)}
         sections: dict[str, list[Any]] = {"Arguments": [], "Options": []}
         if common := COMMON_OPTIONS.get(self.name or ""):
             sections["Options"] = [params.pop(name) for name in (*common, "help", "help_all")]
