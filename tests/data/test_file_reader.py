@@ -413,6 +413,7 @@ def test_long_skip_shows_its_progress(monkeypatch, caplog):
     assert "Skipping to the run's position: 12 of 30 examples" in caplog.text
 
 
+@pytest.mark.skipif(not hasattr(datasets.IterableDataset, "reshard"), reason="an older Datasets keeps its own reader")
 @pytest.mark.parametrize(("group_size", "filters"), [(10, None), (400, None), (10, [("id", ">=", 0)])])
 def test_remote_parquet_file_is_fetched_once(tmp_path, monkeypatch, group_size, filters):
     path, sizes = tmp_path / "0.parquet", []
