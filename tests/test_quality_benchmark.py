@@ -33,14 +33,27 @@ def train(quality, task="adamw", **options):
     return importlib.import_module("quality_runs").train(quality.Setup(task, **options), 4e-3, 0)
 
 
-def test_docs_match_the_recorded_results(quality):
-    tables = quality.tables(quality.Results(BENCHMARKS / "quality/quality_results.jsonl"))
-    regimes = importlib.import_module("regimes")
-    tables |= regimes.tables(quality.Results(regimes.RESULTS))
-    shown = dict(
-        re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", (BENCHMARKS.parent / "docs/quality.md").read_text("utf-8"))
-    )
+def read(page):
+    return (BENCHMARKS.parent / page).read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    ("script", "page"), [("quality", "docs/quality.md"), ("regimes", "benchmarks/quality/README.md")]
+)
+def test_docs_match_the_recorded_results(quality, script, page):
+    benchmark = importlib.import_module(script)
+    tables = benchmark.tables(quality.Results(benchmark.RESULTS))
+    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read(page)))
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
+
+
+def test_changes_of_loss_in_the_readme_are_in_the_tables():
+    signs = {"above": "+", "higher": "+", "below": "-", "lower": "-"}
+    claims = re.findall(rf"([\d.]+)\s%\s+({'|'.join(signs)})", read("README.md"))
+    tables = read("docs/quality.md") + read("docs/benchmarks.md")
+    assert claims
+    for number, direction in claims:
+        assert f"| {signs[direction]}{number} % |" in tables
 
 
 @pytest.mark.parametrize("data_parallel", [False, True])

@@ -101,8 +101,8 @@ def markdown(rows: list[dict[str, str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def update_page(rendered: dict[str, str]) -> None:
-    """Replace the given tables in docs/quality.md."""
+def update_page(rendered: dict[str, str], path: Path = PAGE) -> None:
+    """Replace the given tables in a Markdown file."""
     marked = re.compile(rf"<!-- table: ({'|'.join(rendered)}) -->\n(\|.*\n)*")
-    page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", PAGE.read_text("utf-8"))
-    PAGE.write_text(page, "utf-8")
+    page = marked.sub(lambda at: f"<!-- table: {at[1]} -->\n{rendered[at[1]]}\n", path.read_text("utf-8"))
+    path.write_text(page, "utf-8")

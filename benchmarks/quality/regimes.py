@@ -1,7 +1,7 @@
 """Measure the held-out loss with long steps, slow learners, slow links and outages.
 
     python benchmarks/quality/regimes.py --report             # print the tables of the recorded results
-    python benchmarks/quality/regimes.py --docs               # run what is missing, then update docs/quality.md
+    python benchmarks/quality/regimes.py --docs               # run what is missing, then update README.md beside it
     python benchmarks/quality/regimes.py --only "^medium" --results new.jsonl    # measure some rows again
 
 The runs use virtual time, like those of quality.py. Each result is appended to a file, so that an interrupted command
@@ -22,12 +22,19 @@ from quality_results import Results, loss_cells, markdown, update_page, with_see
 from quality_runs import Absence, Setup
 
 RESULTS = Path(__file__).with_name("regimes_results.jsonl")
+PAGE = Path(__file__).with_name("README.md")
 LEARNING_RATE = 2e-3
 EQUAL = Setup("short", settings={"num_fragments": 4})
 FOUR = replace(EQUAL, step_seconds=(1, 1.03, 1.1, 1.2), jitter=0.05)
 SIXTEEN = replace(FOUR, num_learners=16, step_seconds=FOUR.step_seconds * 4)
 TWO = replace(EQUAL, num_learners=2)
+IMPATIENT = replace(EQUAL, step_seconds=(60, 62, 66, 72), settings=EQUAL.settings | {"max_grace_seconds": 10})
 DATA_PARALLEL = Setup("short", data_parallel=True)
+
+
+def _orthogonal(setup: Setup) -> Setup:
+    return replace(setup, settings=setup.settings | {"merge": "orthogonal"})
+
 
 # Each row of each table has a run, and the run that it is compared with.
 COMPARISONS = {
@@ -38,10 +45,9 @@ COMPARISONS = {
     },
     "late": {
         "Steps of 1 to 1.2 s": (FOUR, DATA_PARALLEL),
-        "Steps of 60 to 72 s, `--max-grace-seconds 10`": (
-            replace(EQUAL, step_seconds=(60, 62, 66, 72), settings=EQUAL.settings | {"max_grace_seconds": 10}),
-            DATA_PARALLEL,
-        ),
+        "Steps of 1 to 1.2 s, `--merge orthogonal`": (_orthogonal(FOUR), DATA_PARALLEL),
+        "Steps of 60 to 72 s, `--max-grace-seconds 10`": (IMPATIENT, DATA_PARALLEL),
+        "Steps of 60 to 72 s, `--max-grace-seconds 10 --merge orthogonal`": (_orthogonal(IMPATIENT), DATA_PARALLEL),
         "Messages take 3 steps each way": (replace(EQUAL, link_seconds=3), DATA_PARALLEL),
         "Messages take 12 steps each way": (replace(EQUAL, link_seconds=12), DATA_PARALLEL),
         "Sending the model takes 12 steps": (replace(FOUR, bytes_per_second=20_000), DATA_PARALLEL),
@@ -97,7 +103,7 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[3, 4, 5])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--report", action="store_true", help="do not train")
-    parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")
+    parser.add_argument("--docs", action="store_true", help="update the tables of benchmarks/quality/README.md")
     options = parser.parse_args()
     results = Results(options.results)
     if not options.report:
@@ -108,7 +114,7 @@ def main() -> None:
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
     if options.docs:
-        update_page(rendered)
+        update_page(rendered, PAGE)
 
 
 if __name__ == "__main__":
