@@ -15,13 +15,14 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
         message(f"The learning rate of all learners is multiplied by {config.lr_scale:g} (--lr-scale).")
     given = given_settings(config)
     causes = [_flag(name) for name in OUTER_SETTINGS if given.get(name) is not None]
-    implied = [f"{_flag(name)} {value}" for name, value in implied_settings(config).items()]
+    implied = implied_settings(config)
     if causes and implied:
-        notice = f"Setting {' and '.join(causes)} also selects {' '.join(implied)}."
+        effects = [f"{_flag(name)} {value}" for name, value in implied.items()]
+        notice = f"Setting {' and '.join(causes)} also selects {' '.join(effects)}."
         if not config.outer_optimizer:
             resets = [f"{flag} auto" for flag in causes]
             notice += f" For the default merge, pass {' '.join(resets)}."
-        if "weight_decay_exponent" in implied_settings(config):
+        if "weight_decay_exponent" in implied:
             notice += " A resume cannot change the scaling of the weight decay."
         message(notice, "yellow")
 
