@@ -11,11 +11,12 @@ import typer
 
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_format import RUN_FORMAT, check_format
+from hf_diloco.storage.run_format import check_format
 from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.storage.stop_request import StopRequest
 
 _POLL_SECONDS = 0.5
+_FIRST_FORMAT_WITH_STOP = 5
 
 
 def stop(
@@ -55,7 +56,7 @@ def stop(
 
 
 def _stop_syncer(directory: RunDirectory, timeout_seconds: float) -> None:
-    if check_format(directory.path) < RUN_FORMAT:
+    if check_format(directory.path) < _FIRST_FORMAT_WITH_STOP:
         raise DiLoCoError(
             "This run's syncer is from an earlier release. Stop each learner with Ctrl-C or SIGTERM, and then the "
             "syncer."
