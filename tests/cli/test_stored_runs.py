@@ -10,7 +10,7 @@ import pytest
 import torch
 from children import Process
 from safetensors.torch import load_file
-from stored_runs import FIXTURES, RUNS, contents, training_script, unpack
+from stored_runs import FIXTURES, RELEASES, RUNS, contents, training_script, unpack
 
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.errors import DiLoCoError
@@ -24,9 +24,9 @@ from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.status.accounting import Account
 
 NUM_STEPS = {"b697e99": 120, "2546aff": 120}
-BY_EPOCHS = ("58eaa23", "e0bdd8e", "aed0e0f", "b0a7560")  # their number of steps depends on the learners' speeds
+BY_EPOCHS = RELEASES[2:]  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
-FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2, "aed0e0f": 3, "b0a7560": 4}
+FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2, "aed0e0f": 3, "b0a7560": 4, "ec4ff43": 5}
 MERGE_RULES = {
     "b697e99": "rda-per-tensor",
     "2546aff": "rda",
@@ -34,6 +34,7 @@ MERGE_RULES = {
     "e0bdd8e": "auto",
     "aed0e0f": "auto",
     "b0a7560": "auto",
+    "ec4ff43": "balanced",
 }
 
 

@@ -119,9 +119,10 @@ def json_keys(run):
 
 def test_json_keys_and_states_are_backward_compatible(release, current_run, tmp_path):
     old, new = unpack(release, "finished", tmp_path), current_run[0]
-    # The current run has no late learner and no distributed data, so those records are decoded and written again.
+    # The current run has no late learner, distributed data or optimizer, so those records are written again.
+    absent = ("late", "data", "data_join", "schedule", "training")
     lines = [{**events.to_line(event), "seconds": 0} for event in read_events(old / "tape.jsonl")]
-    rewritten = [(line, line["kind"]) for line in lines if line["kind"] in ("late", "data", "data_join")]
+    rewritten = [(line, line["kind"]) for line in lines if line["kind"] in absent]
     old_status = msgspec.to_builtins(RunDirectory(old, create=False).load_status())
     rewritten += [(old_status[key], f"status.json.{key}") for key in ("coverage", "overlap")]
     rewritten += [(line["coverage"], f"{line['kind']}.coverage") for line in lines if "coverage" in line]
