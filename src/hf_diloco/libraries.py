@@ -12,7 +12,7 @@ TESTED_VERSIONS = {  # as in constraints.txt
     "accelerate": "1.16.0",
     "datasets": "5.2.0",
     "deepspeed": "0.19.8",
-    "peft": "0.21.2",
+    "peft": "0.22.0",
     "torch": "2.13.0",
     "transformers": "5.27.1",
 }

@@ -132,8 +132,7 @@ def test_prompt_tuning_is_rejected(base):
         ModelParameters(adapted(base, config))
 
 
-def test_added_adapter_is_exported(base, tmp_path, monkeypatch):
-    monkeypatch.setattr("transformers.integrations.peft.MIN_PEFT_VERSION", peft.__version__)  # may be newer than ours
+def test_added_adapter_is_exported(base, tmp_path):
     base.add_adapter(peft.LoraConfig(task_type=CAUSAL, r=2, target_modules=LINEAR, init_lora_weights=False))
     values, constants, files = export_inputs(base)
     assert not constants

@@ -98,7 +98,7 @@ def test_custom_model_code_is_exported(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["dense", "router", "static", "lora"])
-def test_sentence_transformer_token_count_and_export(tmp_path, monkeypatch, kind):
+def test_sentence_transformer_token_count_and_export(tmp_path, kind):
     from peft import LoraConfig
     from sentence_transformers import SentenceTransformer
     from sentence_transformers.sentence_transformer import modules
@@ -116,7 +116,6 @@ def test_sentence_transformer_token_count_and_export(tmp_path, monkeypatch, kind
         layers = [modules.StaticEmbedding(make_tokenizer(), embedding_dim=4)]
     model = SentenceTransformer(modules=layers, prompts={"query": "c "}, device="cpu")
     if kind == "lora":
-        monkeypatch.setattr("transformers.integrations.peft.MIN_PEFT_VERSION", "0.18")  # accept the pinned release
         model.add_adapter(LoraConfig())
     for parameter in model.parameters():
         if parameter.requires_grad:
