@@ -36,6 +36,7 @@ from hf_diloco.protocol.data_records import (
     file_key,
     rest_of_file,
 )
+from hf_diloco.protocol.learner.life_cycle import OVER
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.protocol.learner.state import LearnerState, OperationKind
 from hf_diloco.protocol.pace import Clock
@@ -380,7 +381,11 @@ class Learner:
 
     def has_ended(self):
         progress = self.progress
-        if self.cursor.is_complete or progress.stopped or progress.clock.global_step >= progress.clock.total_steps:
+        if (
+            self.cursor.is_complete
+            or progress.stage in OVER
+            or progress.clock.global_step >= progress.clock.total_steps
+        ):
             for message in progress.final_messages():
                 self.send(message)
             return True

@@ -9,6 +9,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.life_cycle import OVER, Stage
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.protocol.learner.state import LearnerState, Operation, OperationKind
 from hf_diloco.protocol.pace import Clock
@@ -164,7 +165,7 @@ class Learner:
         self.steps += 1
         self.world.note_step(self)
         self.progress.step(None, self.world.now)
-        has_ended = self.progress.stopped or self.progress.released
+        has_ended = self.progress.stage in OVER
         self.boundary(steps=1)
         if has_ended or self.progress.clock.global_step >= self.world.total_steps:
             self.activity, self.finished_at = "finish", self.world.now
@@ -198,11 +199,11 @@ class Learner:
         progress = self.progress
         if self.activity == "join" and progress.has_begun and self._is_idle:
             self.activity = (
-                "finish" if progress.released else "train"
+                "finish" if progress.stage is Stage.RELEASED else "train"
             )  # a learner that joins after the end does not train
             progress.begin(self.world.now)
             self.schedule_step()
-        elif self.activity == "finish" and not progress.released:
+        elif self.activity == "finish" and progress.stage is not Stage.RELEASED:
             for report in progress.final_messages():
                 self.send(report, {})
         elif self.activity == "finish" and progress.has_final_values and self._is_idle:

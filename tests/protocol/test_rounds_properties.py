@@ -11,6 +11,10 @@ from rounds_world import NOTHING, World
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Version
+from hf_diloco.protocol.syncer.member_states import (
+    RELEASED,
+    Connection,
+)
 from hf_diloco.protocol.syncer.rounds import Recovered
 
 pytestmark = pytest.mark.fast
@@ -228,9 +232,13 @@ def check_world(world: World, faults: list[tuple[float, str, int, float]]) -> No
     event(f"alive at the end: {len(alive)}")
     event(f"syncers: {min(world.syncer.incarnation, 4)}")
     members = world.rounds.members.values()
-    left = world.rounds.started and members and all(member.left for member in members)
+    left = world.rounds.started and members and all(member.connection is Connection.LEFT for member in members)
     assert world.done or not (alive or left), world.describe()
-    released = {who for who, member in world.rounds.members.items() if member.released or member.left}
+    released = {
+        who
+        for who, member in world.rounds.members.items()
+        if member.instruction in RELEASED or member.connection is Connection.LEFT
+    }
     assert all(learner.learner_id in released or not learner.linked for learner in alive), world.describe()
     check_conservation(world, hit={learner_id for _, kind, learner_id, _ in faults if kind != "kill"})
     held_up = sum(min(seconds, 30.0) for _, kind, _, seconds in faults if kind in ("stop", "hang"))

@@ -5,7 +5,7 @@ import pytest
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.protocol.syncer.ending import Ending
+from hf_diloco.protocol.syncer.ending import Ending, RunPhase
 from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.schedules import Schedules
@@ -89,7 +89,7 @@ def test_incomplete_run_waits_for_a_learner_that_restarts(share, ends_at):
     members[0].transition(Event.FINISHES)
     members[1].transition(Event.DISCONNECTS)
     members.refresh(0.0)
-    ending = Ending(SyncerConfig(), members, "training", lambda member, now: share)
+    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING, lambda member, now: share)
     assert not ending.stop_stragglers(0.0)
     assert not ending.begins_to_drain(ends_at - 2)
     assert ending.begins_to_drain(ends_at)

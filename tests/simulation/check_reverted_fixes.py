@@ -38,8 +38,8 @@ REVERTS = {
         "early end:",
         Edit(
             "syncer/run.py",
-            "gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left)",
-            "gone_learners=[who for who in self.ledger.accounts if getattr(self.rounds.members.get(who), 'left', 1)]",
+            "gone_learners=sorted(gone)",
+            "gone_learners=[who for who in self.ledger.accounts if who in gone or who not in self.rounds.members]",
         ),
     ),
     "the mirror deletes the user's files": ("mirror deletes: the user's files", DELETES_UNKNOWN_FILES),

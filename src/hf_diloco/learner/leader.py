@@ -39,6 +39,7 @@ from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.learner.life_cycle import OVER, Stage
 from hf_diloco.protocol.learner.state import Operation
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
@@ -248,7 +249,7 @@ class Leader(Rank):
         control = self._boundary(Plan(control, operations, steps=steps, tokens=tokens)).control
         if progress.halts:
             self._until(self._replay_paused)
-            control = Control.STOP if progress.stopped else control
+            control = Control.STOP if progress.stage in OVER else control
         self._overwrite_check.after_merges()
         if control is Control.FAILED:
             exchange.check()
@@ -260,7 +261,7 @@ class Leader(Rank):
     def _is_over(self) -> bool:
         progress = self._exchange.progress
         data = self._exchange.data
-        return progress.stopped or progress.released or (data is not None and data.cursor.is_complete)
+        return progress.stage in OVER or (data is not None and data.cursor.is_complete)
 
     @property
     def data(self) -> DataClient:
@@ -458,7 +459,7 @@ class Leader(Rank):
     def _waits_for_release(self) -> Control:
         exchange = self._exchange
         progress = self._exchange.progress
-        if progress.released:
+        if progress.stage is Stage.RELEASED:
             return Control.DONE if progress.has_final_values and self._ranks.is_idle else Control.CONTINUE
         if self.interrupted:
             return Control.ABORT

@@ -26,6 +26,7 @@ from hf_diloco.errors import ConfigError, MessageError
 from hf_diloco.learner.exchange import decoded
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.learner.life_cycle import OVER
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, PendingUpdate, SentUpdate
 from hf_diloco.protocol.learner.state import Action, LearnerState, Operation, OperationKind
 from hf_diloco.protocol.link_meter import probes, stamped
@@ -493,7 +494,7 @@ class VirtualLearner:
         tokens = self.model.end_step()
         progress.step(getattr(self.model, "loss", None), self._run.now)
         self._boundary(steps=1, tokens=tokens)
-        if progress.stopped or progress.released or progress.clock.global_step >= progress.clock.total_steps:
+        if progress.stage in OVER or progress.clock.global_step >= progress.clock.total_steps:
             self._is_training = False
             self._has_finished = True
             self._idle()

@@ -21,7 +21,8 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
-from hf_diloco.protocol.syncer.ending import SaveFinal
+from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
+from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
@@ -198,7 +199,7 @@ class RunCoordinator:
             hello = replace(hello, incarnation=decision.saved.incarnation)
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
         tokens_lost = account.begin(hello)
-        if self.rounds.phase == "finished":  # it only fetches the final parameters
+        if self.rounds.phase is RunPhase.FINISHED:  # it only fetches the final parameters
             self.ledger.end()
         lost = f" Its previous process lost at least {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
@@ -218,9 +219,9 @@ class RunCoordinator:
         self._preemptions.pop(learner_id, None)
         self.evaluations.forget(learner_id)
         self.hangs.forget(learner_id)
-        if self.rounds.phase == "training" and self.run_spec.extend(learner_id, hello):
+        if self.rounds.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
-            to_welcome += [who for who, member in self.rounds.members.items() if member.linked and who != learner_id]
+            to_welcome += [one.learner_id for one in self.rounds.members.connected() if one.learner_id != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
         run_key = self.ancestry.run_key(self.run_spec.length)
@@ -386,7 +387,7 @@ class RunCoordinator:
 
     def _is_connected(self, learner_id: int) -> bool:
         member = self.rounds.members.get(learner_id)
-        return member is not None and member.linked
+        return member is not None and member.connection in LINKED
 
     def _handle(self, learner_id: int, message: ms.Message) -> None:
         self._perform(self.rounds.handle(learner_id, message, time.monotonic()))
@@ -498,7 +499,7 @@ class RunCoordinator:
         return min(soon, self.rounds.wake_at if self.rounds.wake_at is not None else math.inf)
 
     def _may_checkpoint(self) -> bool:
-        return self.rounds.has_values and self.rounds.phase in ("training", "draining")
+        return self.rounds.has_values and self.rounds.phase in MERGING
 
     def poll_checkpoints(self, now: float) -> None:
         """Check on the background checkpoint and start a new one if due. Raise if the initial checkpoint fails."""
@@ -518,16 +519,17 @@ class RunCoordinator:
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead
         assert self.run_spec.config.total_steps is not None
+        gone = {who for who, member in self.rounds.members.items() if member.connection is Connection.LEFT}
         return Facts(
             incarnation=self.rounds.incarnation,
             outer_step=min(newest, self.run_spec.config.total_steps),
             started=self.rounds.started,
-            known_learners=sorted(who for who, member in self.rounds.members.items() if not member.left),
+            known_learners=sorted(self.rounds.members.keys() - gone),
             accounts=[account.save() for account in self.ledger.accounts.values()],
             num_merges=self.ledger.num_merges,
             num_participants=self.ledger.num_participants,
             tape_bytes=self._tape.size_bytes,
-            final=self.rounds.phase == "saving",
+            final=self.rounds.phase is RunPhase.SAVING,
             running_statistics=sorted(self.initial_model.running),
             norms=self._updates.detector.norms,
             evaluations=list(self.ledger.evaluations),
@@ -536,7 +538,7 @@ class RunCoordinator:
             data=self.data.snapshot(),
             coverage=self.data.coverage(),
             num_restarts=self.num_restarts,
-            gone_learners=sorted(who for who, member in self.rounds.members.items() if member.left),
+            gone_learners=sorted(gone),
             ancestry=self.ancestry,
             workload=self.ledger.workload,
             trained_sample=self.overlap.snapshot(),
@@ -551,7 +553,7 @@ class RunCoordinator:
         self._wait(lambda: not self._updates.is_merging)
         if (remote := self.checkpointer.collect(self._wait)) is None:
             return
-        if self.rounds.phase == "saving":
+        if self.rounds.phase is RunPhase.SAVING:
             self.state.reset_to_published()
             self.ledger.end()
             self.progress.end(self.checkpointer.latest_step())

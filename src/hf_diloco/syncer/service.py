@@ -19,6 +19,7 @@ from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
+from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.storage import events
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
@@ -253,7 +254,7 @@ class Syncer:
         return self.phase is Phase.RUNNING and self._run.rounds.done(time.monotonic())
 
     def _has_final_model(self) -> bool:
-        return self.phase is Phase.RUNNING and self._run.rounds.phase == "finished"
+        return self.phase is Phase.RUNNING and self._run.rounds.phase is RunPhase.FINISHED
 
     def _may_export(self) -> bool:
         if not self._has_final_model():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
+from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.run import RunCoordinator
@@ -34,7 +35,7 @@ class Suspension:
             return True
         awaited = _awaited_learners(run, now)
         if now < self._deadline:
-            return not awaited and run.rounds.phase in ("training", "finished")
+            return not awaited and run.rounds.phase in (RunPhase.TRAINING, RunPhase.FINISHED)
         if awaited:
             tape.warn(f"The run stops without learners {awaited}, which have not left in {self._seconds:g} s.", awaited)
         return True

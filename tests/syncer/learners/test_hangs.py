@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.syncer.learners import evaluation
@@ -22,7 +23,7 @@ class Run:
             who: Member(who, "a", [], instruction=Instruction.TRAIN, progressed_at=0.0, step_seconds=step_seconds)
             for who in (0, 1)
         }
-        rounds = Mock(members=self.members, phase="training", config=Mock(eval_every=100))
+        rounds = Mock(members=self.members, phase=RunPhase.TRAINING, config=Mock(eval_every=100))
         rounds.present = lambda now: [member for member in self.members.values() if member.present(now)]
         self.tape = Mock()
         self.hangs = Hangs(self.members, self.tape)

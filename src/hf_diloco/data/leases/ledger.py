@@ -25,6 +25,7 @@ from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Connection
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
@@ -328,8 +329,8 @@ class DataLedger:
         for learner_id in self._readers.keys() - self._expired:
             member = members.get(learner_id)
             # The last steps of a learner that has finished are about to be merged.
-            is_merging = member is not None and member.linked and bool(self._readers[learner_id].unmerged)
-            is_done = member is None or member.left or member.finished
+            is_merging = member is not None and member.connection in LINKED and bool(self._readers[learner_id].unmerged)
+            is_done = member is None or member.connection is Connection.LEFT or member.activity in FINISHED
             if (is_done and not is_merging) or (member and now >= self._expires_at(learner_id, member, wanted)):
                 if not is_done:
                     self.blame.on_lost(learner_id)
@@ -339,7 +340,7 @@ class DataLedger:
     def _expires_at(self, learner_id: int, member: Member, wanted: str | None) -> float:
         """Return when a silent learner loses its data. If it returns after that, its unmerged steps are repeats."""
         config, dataset = self._config, self._readers[learner_id].dataset
-        if not member.linked:
+        if member.connection not in LINKED:
             num_steps = 1 if dataset == wanted else IDLE_STEPS
             return member.absent_since + max(config.link_timeout_seconds, num_steps * member.step_seconds)
         if self._datasets[dataset].spec.num_epochs is None:
@@ -379,7 +380,7 @@ class DataLedger:
                 for who, reader in readers.items()
             )
         return all(
-            member.left or member.linked or now >= member.absent_since + self._config.finish_wait_seconds
+            member.connection is not Connection.ABSENT or now >= member.absent_since + self._config.finish_wait_seconds
             for member in filter(None, map(members.get, data.learner_ids))
         )
 

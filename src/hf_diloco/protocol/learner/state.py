@@ -14,21 +14,6 @@ ranks). Planning updates the fragment's ``version`` and ``anchor`` (its last glo
 counted on execution, because the model keeps training until then. Operations on a fragment execute in planning order,
 so a local update always matches the anchor it was planned with. With several ranks, a step is counted one boundary
 later, when the token counts of all ranks are available.
-
-The learner as a whole has three independent states. A row gives the old state, the input and the new state::
-
-    connection  down       link_up                      up (`link.is_up`); pending requests and arrivals are dropped
-                up         link_down                    down; training continues
-    life cycle  new        Welcome                      joining (`welcome`, `fragments`)
-                joining    Start, all fragments held    training (`has_begun`)
-                joining    CheckpointAhead              joining, as the process that saved the checkpoint (`continued`)
-                any        Suspend                      unchanged; the caller drains and leaves (`suspended_until`)
-                training   Stop                         stopping (`stopped`)
-                any        final_messages               finished or leaving, which is repeated on each connection
-                any        Released                     released; done when `has_final_values`
-    reset       NONE       UpdateRefused(start_over)    WANTED; `plan` waits until no arrival is being decoded
-                WANTED     plan                         PLANNED; `plan` returns nothing else
-                PLANNED    record_executed              NONE, or WANTED if it was requested again
 """
 
 from __future__ import annotations
@@ -43,11 +28,13 @@ from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.counters import Counters
+from hf_diloco.protocol.learner.life_cycle import AFTER_LOOP, STAGE_TRANSITIONS, Stage, StageEvent
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
 from hf_diloco.protocol.link_meter import LinkMeter, stamped
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.saved_work import SavedWork, SentWork, Work
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.transitions import next_state
 
 
 class OperationKind(IntEnum):
@@ -91,8 +78,8 @@ class _Reset(Flag):
     """The state of a reset to the global parameters."""
 
     NONE = 0
-    WANTED = auto()
-    PLANNED = auto()
+    WANTED = auto()  # `plan` waits until no arrival is being decoded
+    PLANNED = auto()  # `plan` returns nothing else until the reset is executed
 
 
 @dataclass
@@ -145,8 +132,9 @@ class LearnerState:
         # The life cycle
         self.welcome: ms.Welcome | None = None
         self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
-        self.stopped = self.released = self.uploads = False
-        self.has_trained = self._finished = False
+        self.stage = Stage.JOINING
+        self.uploads = False
+        self.has_trained = False
         self.is_checkpoint_ahead = False
         self.continued: SavedWork | None = None  # of the process that this one continues
         self.suspended_until: float | None = None  # when a syncer that is being stopped ends its merges
@@ -170,7 +158,7 @@ class LearnerState:
     def has_begun(self) -> bool:
         """Whether the learner has received every fragment and may start training."""
         is_healed = bool(self.fragments) and all(fragment.version is not None for fragment in self.fragments)
-        return is_healed and (self.started_at is not None or self.released) and not self._priority_operations
+        return is_healed and self.stage is not Stage.JOINING and not self._priority_operations
 
     @property
     def _holds_global_parameters(self) -> bool:
@@ -185,7 +173,7 @@ class LearnerState:
     @property
     def has_final_values(self) -> bool:
         """Whether the run has finished and all final global updates have been applied or scheduled."""
-        return self.released and all(fragment.arrival is None for fragment in self.fragments)
+        return self.stage is Stage.RELEASED and all(fragment.arrival is None for fragment in self.fragments)
 
     @property
     def has_work(self) -> bool:
@@ -214,7 +202,7 @@ class LearnerState:
 
     def report(self) -> ms.Progress:
         """Return a progress message for the syncer."""
-        report = self.counters.report(self.clock.global_step, finished=self._finished or self.released)
+        report = self.counters.report(self.clock.global_step, finished=self.stage in AFTER_LOOP)
         accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
         return replace(report, tokens_accounted=accounted)
 
@@ -231,7 +219,8 @@ class LearnerState:
         assert self.welcome is not None
         has_diverged = any(fragment.diverged_at is not None for fragment in self.fragments)
         is_cut_off = has_diverged or not self.link.is_up or self.suspended_until is not None
-        is_mergeable = is_cut_off and self.unmerged_steps() and not self.released and self._reset is _Reset.NONE
+        keeps_steps = self.stage is not Stage.RELEASED and self._reset is _Reset.NONE
+        is_mergeable = is_cut_off and keeps_steps and self.unmerged_steps()
         return SavedWork(
             incarnation=self._incarnation,
             run_key=self.welcome.run_key,
@@ -303,6 +292,7 @@ class LearnerState:
             case ms.SendValues():
                 self._prioritize(OperationKind.SUPPLY)
             case ms.Start():
+                self._transition(StageEvent.START)
                 self.started_at = message.outer_step
                 saved_step = self.continued.global_step if self.continued else 0
                 self._prioritize(OperationKind.ADVANCE_CLOCK, max(message.outer_step, saved_step))
@@ -328,13 +318,16 @@ class LearnerState:
             case ms.TrainUntil():
                 self._pause_at_step = message.steps
             case ms.Stop():
-                self.stopped = True
+                self._transition(StageEvent.STOP)
             case ms.Suspend():
                 self.suspended_until = now + message.seconds
             case ms.Released():
-                self.released = True
+                self._transition(StageEvent.RELEASE)
                 self.uploads = message.uploads
         return None
+
+    def _transition(self, event: StageEvent) -> None:
+        self.stage = next_state(STAGE_TRANSITIONS, self.stage, event)
 
     def _prioritize(self, kind: OperationKind, outer_step: int = 0) -> None:
         self._priority_operations[kind] = Operation(kind, outer_step=outer_step)
@@ -428,7 +421,8 @@ class LearnerState:
             reason: Why the learner is leaving early. Empty if it has finished.
             preempted: Whether it is shutting down after a signal.
         """
-        self._finished = self._finished or not reason
+        if not reason:
+            self._transition(StageEvent.LOOP_ENDS)
         if not self.link.is_up or self.link.sent_reason == reason:
             return []
         self.link.sent_reason = reason
@@ -557,7 +551,7 @@ class LearnerState:
         if steps and self.welcome is not None and self.welcome.on_arrival == "carry":
             for fragment in self.fragments:
                 fragment.check_divergence(self.counters.steps, self._interval_steps, is_connected=self.link.is_up)
-        if steps and not self._finished and self.counters.timer.take_report(force=self.halts):
+        if steps and self.stage is not Stage.FINISHED and self.counters.timer.take_report(force=self.halts):
             actions.append(self.report())
         elif not steps and self.counters.tokens_overwritten > overwritten_before:
             # No later step may report this loss, and the run can end as soon as the version is acknowledged.

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
-from hf_diloco.protocol.syncer.member_states import Event, Instruction
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, RELEASED, STARTED, Connection, Event, Instruction
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member, Members
+from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
 _RETURN_SECONDS = 3600.0  # how long an incomplete run waits for a disconnected learner after all others have finished
@@ -17,15 +19,41 @@ _RETURN_SECONDS = 3600.0  # how long an incomplete run waits for a disconnected 
 Completion = Callable[[Member, float], float]
 
 
+class RunPhase(str, Enum):
+    """How far a run is from its end."""
+
+    TRAINING = "training"
+    DRAINING = "draining"  # the final rounds
+    SAVING = "saving"
+    FINISHED = "finished"
+
+
+class RunEvent(Enum):
+    """An event that changes the phase of a run."""
+
+    TRAINING_ENDS = auto()
+    LAST_ROUND_MERGED = auto()
+    MODEL_SAVED = auto()  # the initial or the final one
+
+
+MERGING = (RunPhase.TRAINING, RunPhase.DRAINING)
+
+RUN_TRANSITIONS: Transitions[RunEvent, RunPhase] = {
+    RunEvent.TRAINING_ENDS: {RunPhase.TRAINING: RunPhase.DRAINING},
+    RunEvent.LAST_ROUND_MERGED: {RunPhase.DRAINING: RunPhase.SAVING},
+    RunEvent.MODEL_SAVED: {RunPhase.SAVING: RunPhase.FINISHED, **ignored_in(*MERGING, RunPhase.FINISHED)},
+}
+
+
 class SaveFinal:
     """An action that tells the syncer to save the final model and then call :meth:`Rounds.saved`."""
 
 
 class Ending:
-    """Tracks the run's phase: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
+    """Decides when the run moves on to its next phase."""
 
     def __init__(
-        self, config: SyncerConfig, members: Members, phase: str, completion: Completion | None = None
+        self, config: SyncerConfig, members: Members, phase: RunPhase, completion: Completion | None = None
     ) -> None:
         self.phase = phase
         self.expects_checkpoints = False  # a learner has brought steps from an outage, so absent ones may have some too
@@ -41,22 +69,22 @@ class Ending:
         if self._finish_at is None:
             self._check_finished(now)
         actions: list[Send] = []
-        if self.phase != "training" or (self._finish_at is not None and now >= self._finish_at):
-            for member in self._members.values():
-                if member.linked and member.instruction is Instruction.TRAIN and not member.finished:
+        if self.phase is not RunPhase.TRAINING or (self._finish_at is not None and now >= self._finish_at):
+            for member in self._members.connected():
+                if member.instruction is Instruction.TRAIN and member.activity not in FINISHED:
                     member.transition(Event.STOP_SENT)
                     actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
 
     def _check_finished(self, now: float) -> None:
         """Begin to end the run if a learner has completed it. After an earlier end, the others continue."""
-        finished = [member for member in self._members.present if member.finished]
+        finished = [member for member in self._members.present if member.activity in FINISHED]
         needed = 1 - LENGTH_TOLERANCE if len(finished) == len(self._members.present) else 1
         for member in finished:
             if self._completion is None or self._completion(member, now) >= needed:
                 self._finish_at = now + self._finish_wait_seconds()
             else:
-                member.transition(Event.LACKS_DATA)  # so that it neither sets the pace nor counts as working
+                member.transition(Event.FALLS_SHORT)
 
     def _finish_wait_seconds(self) -> float:
         seconds = self._config.finish_wait_seconds
@@ -67,59 +95,66 @@ class Ending:
         )
 
     def begins_to_drain(self, now: float) -> bool:
-        if self.phase != "training" or not self._all_finished(now):
+        if self.phase is not RunPhase.TRAINING or not self._all_finished(now):
             return False
-        self.phase = "draining"
+        self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.TRAINING_ENDS)
         return True
 
     def _all_finished(self, now: float) -> bool:
         if not self._members or self._members.may_return(now):
             return False
-        if all(member.left for member in self._members.values()):
+        if all(member.connection is Connection.LEFT for member in self._members.values()):
             return True
         if self._finish_at is None:
             return self._have_all_ended_early(now)
         if now >= self._finish_at:
-            return now >= self._pauses_end_at() and all(member.finished for member in self._members.present)
+            return now >= self._pauses_end_at() and all(member.activity in FINISHED for member in self._members.present)
         if self.expects_checkpoints:
-            return all(member.finished or member.left for member in self._members.values())
-        training = [member for member in self._members.values() if member.linked and member.training]
-        return bool(training) and all(member.finished for member in training)  # includes idle learners
+            return all(
+                member.activity in FINISHED or member.connection is Connection.LEFT for member in self._members.values()
+            )
+        training = [member for member in self._members.connected() if member.instruction in STARTED]
+        return bool(training) and all(member.activity in FINISHED for member in training)  # includes idle learners
 
     def _pauses_end_at(self) -> float:
         """Return until when the final merges wait for the steps of learners that are busy, as with an evaluation."""
         assert self._finish_at is not None
         if not self._config.is_automatic("finish_wait_seconds"):
             return self._finish_at
-        busy = [member for member in self._members.values() if member.linked and member.steps and not member.finished]
+        busy = [member for member in self._members.connected() if member.steps and member.activity not in FINISHED]
         silent_at = [member.alive_at + max(IDLE_SECONDS, IDLE_STEPS * member.step_seconds) for member in busy]
         return min(max([self._finish_at, *silent_at]), self._finish_at + _LONG_PAUSE_SECONDS)
 
     def _have_all_ended_early(self, now: float) -> bool:
-        if not any(member.finished for member in self._members.present):
+        if not any(member.activity in FINISHED for member in self._members.present):
             return False  # disconnected learners may still return
-        unfinished = [member for member in self._members.values() if not (member.finished or member.left)]
-        return all(not member.linked and now >= member.absent_since + _RETURN_SECONDS for member in unfinished)
+        unfinished = [
+            member
+            for member in self._members.values()
+            if not (member.activity in FINISHED or member.connection is Connection.LEFT)
+        ]
+        return all(
+            member.connection not in LINKED and now >= member.absent_since + _RETURN_SECONDS for member in unfinished
+        )
 
     def save(self) -> list[SaveFinal]:
-        if self.phase != "draining":
+        if self.phase is not RunPhase.DRAINING:
             return []
-        self.phase = "saving"
+        self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.LAST_ROUND_MERGED)
         return [SaveFinal()]
 
     def saved(self, now: float) -> None:
-        if self.phase == "saving":
-            self.phase = "finished"
-            self._saved_at = now
+        self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.MODEL_SAVED)
+        self._saved_at = now
 
     def release(self, current: Sequence[Version], now: float) -> list[Send]:
         """Once the final model is saved, notify each learner that has applied the final parameters that it may exit."""
         actions: list[Send] = []
-        if self.phase != "finished":
+        if self.phase is not RunPhase.FINISHED:
             return actions
-        for member in self._members.values():
+        for member in self._members.connected():
             versions = [held.version for held in member.fragments]
-            if member.linked and not member.released and versions == list(current):
+            if member.instruction not in RELEASED and versions == list(current):
                 member.transition(Event.RELEASE_SENT)
                 member.released_at = now
                 if self._uploader is None:
@@ -129,13 +164,15 @@ class Ending:
 
     def done(self, now: float) -> bool:
         """Return whether the final model is saved and every learner has received it, left or timed out."""
-        if self.phase != "finished":
+        if self.phase is not RunPhase.FINISHED:
             return False
         timeout = self._config.link_timeout_seconds
         return all(
-            member.left
-            or (member.released and now - member.released_at >= timeout)
-            or (not member.linked and now - member.absent_since >= timeout)  # its release may have been lost
+            member.connection is Connection.LEFT
+            or (member.instruction in RELEASED and now - member.released_at >= timeout)
+            or (
+                member.connection not in LINKED and now - member.absent_since >= timeout
+            )  # its release may have been lost
             or (member.hangs(now) and now >= self._waits_until(member))
             for member in self._members.values()
         )
@@ -147,11 +184,15 @@ class Ending:
 
     def deadlines(self) -> list[float]:
         """Return the times at which to stop stragglers, or to give up on unresponsive learners."""
-        if self.phase == "finished":
-            linked = [member for member in self._members.values() if member.linked and not member.released]
+        if self.phase is RunPhase.FINISHED:
+            linked = [member for member in self._members.connected() if member.instruction not in RELEASED]
             return [self._waits_until(member) for member in linked]
-        if self._finish_at is None and any(member.finished for member in self._members.present):
-            return [member.absent_since + _RETURN_SECONDS for member in self._members.values() if not member.linked]
-        if self._finish_at is None or self.phase != "training":
+        if self._finish_at is None and any(member.activity in FINISHED for member in self._members.present):
+            return [
+                member.absent_since + _RETURN_SECONDS
+                for member in self._members.values()
+                if member.connection not in LINKED
+            ]
+        if self._finish_at is None or self.phase is not RunPhase.TRAINING:
             return []
         return [self._finish_at, self._pauses_end_at()]

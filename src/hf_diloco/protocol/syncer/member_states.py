@@ -1,13 +1,15 @@
 """The states of a learner as the syncer sees it, and the transitions between them.
 
 A learner has three independent states, because messages cross each other. For example, it can report that it has
-finished to a restarted syncer that has not yet told it to start. An event that a table does not list for a state leaves
-that state unchanged. A new process, or a learner that returns after it has left, begins with new states.
+finished to a restarted syncer that has not yet told it to start. A new process, or a learner that returns after it has
+left, begins with new states.
 """
 
 from __future__ import annotations
 
 from enum import Enum, auto
+
+from hf_diloco.protocol.transitions import Transitions, ignored_in
 
 
 class Connection(Enum):
@@ -35,11 +37,11 @@ class Activity(Enum):
     ACTIVE = auto()
     OUT_OF_DATA = auto()  # waits until data is available or the run has completed its epochs
     FINISHED = auto()  # waits for the final parameters
-    FINISHED_OUT_OF_DATA = auto()  # likewise, but it does not set the pace of the run
+    FINISHED_EARLY = auto()  # likewise, but its data or its loop ended before the run did
 
 
 class Event(Enum):
-    """A message from or to the learner that can change its states."""
+    """A message or a decision that can change its states."""
 
     CONNECTS = auto()  # Hello
     ANNOUNCES_LEAVING = auto()  # Leaving
@@ -48,72 +50,55 @@ class Event(Enum):
     LACKS_DATA = auto()  # DataRequest(is_waiting=True)
     HAS_DATA = auto()  # DataRequest(is_waiting=False)
     FINISHES = auto()  # Progress(finished=True)
+    FALLS_SHORT = auto()  # the syncer finds that the run is incomplete, although the learner has finished
     START_SENT = auto()
     STOP_SENT = auto()
     RELEASE_SENT = auto()
 
-
-CONNECTION_TRANSITIONS: dict[Connection, dict[Event, Connection]] = {
-    Connection.CONNECTED: {
-        Event.ANNOUNCES_LEAVING: Connection.LEAVING,
-        Event.DISCONNECTS: Connection.ABSENT,
-        Event.LEAVES: Connection.LEFT,
-    },
-    Connection.LEAVING: {
-        Event.CONNECTS: Connection.CONNECTED,  # it repeats `Leaving` on the new connection
-        Event.DISCONNECTS: Connection.ABSENT,
-        Event.LEAVES: Connection.LEFT,
-    },
-    Connection.ABSENT: {
-        Event.CONNECTS: Connection.CONNECTED,
-        Event.LEAVES: Connection.LEFT,  # it is evicted
-    },
-    Connection.LEFT: {},
-}
-
-# `Stop` and `Released` may have been lost with the previous connection, so CONNECTS makes the syncer repeat them.
-INSTRUCTION_TRANSITIONS: dict[Instruction, dict[Event, Instruction]] = {
-    Instruction.WAIT: {
-        Event.START_SENT: Instruction.TRAIN,
-        Event.RELEASE_SENT: Instruction.EXIT_UNSTARTED,
-    },
-    Instruction.TRAIN: {
-        Event.STOP_SENT: Instruction.STOP,
-        Event.RELEASE_SENT: Instruction.EXIT,
-    },
-    Instruction.STOP: {
-        Event.CONNECTS: Instruction.TRAIN,
-        Event.RELEASE_SENT: Instruction.EXIT,
-    },
-    Instruction.EXIT: {
-        Event.CONNECTS: Instruction.TRAIN,
-    },
-    Instruction.EXIT_UNSTARTED: {
-        Event.CONNECTS: Instruction.WAIT,
-    },
-}
-
-ACTIVITY_TRANSITIONS: dict[Activity, dict[Event, Activity]] = {
-    Activity.ACTIVE: {
-        Event.LACKS_DATA: Activity.OUT_OF_DATA,
-        Event.FINISHES: Activity.FINISHED,
-    },
-    Activity.OUT_OF_DATA: {
-        Event.HAS_DATA: Activity.ACTIVE,
-        Event.FINISHES: Activity.FINISHED_OUT_OF_DATA,
-    },
-    Activity.FINISHED: {
-        Event.LACKS_DATA: Activity.FINISHED_OUT_OF_DATA,
-    },
-    Activity.FINISHED_OUT_OF_DATA: {
-        Event.HAS_DATA: Activity.FINISHED,
-    },
-}
 
 # Groups of states that the protocol treats alike.
 LINKED = (Connection.CONNECTED, Connection.LEAVING)
 STARTED = (Instruction.TRAIN, Instruction.STOP, Instruction.EXIT)
 IN_ROUNDS = (Instruction.TRAIN, Instruction.STOP)
 RELEASED = (Instruction.EXIT, Instruction.EXIT_UNSTARTED)
-FINISHED = (Activity.FINISHED, Activity.FINISHED_OUT_OF_DATA)
-OUT_OF_DATA = (Activity.OUT_OF_DATA, Activity.FINISHED_OUT_OF_DATA)
+FINISHED = (Activity.FINISHED, Activity.FINISHED_EARLY)
+OUT_OF_WORK = (Activity.OUT_OF_DATA, Activity.FINISHED_EARLY)  # the run continues without it
+
+CONNECTION_TRANSITIONS: Transitions[Event, Connection] = {
+    Event.CONNECTS: dict.fromkeys(Connection, Connection.CONNECTED),  # it repeats `Leaving` on a new connection
+    Event.ANNOUNCES_LEAVING: dict.fromkeys(LINKED, Connection.LEAVING) | ignored_in(Connection.ABSENT, Connection.LEFT),
+    Event.DISCONNECTS: dict.fromkeys(LINKED, Connection.ABSENT) | ignored_in(Connection.ABSENT, Connection.LEFT),
+    Event.LEAVES: dict.fromkeys(Connection, Connection.LEFT),  # an absent learner can be evicted
+}
+
+INSTRUCTION_TRANSITIONS: Transitions[Event, Instruction] = {
+    # `Stop` and `Released` may have been lost with the previous connection, so the syncer repeats them.
+    Event.CONNECTS: {
+        Instruction.STOP: Instruction.TRAIN,
+        Instruction.EXIT: Instruction.TRAIN,
+        Instruction.EXIT_UNSTARTED: Instruction.WAIT,
+        **ignored_in(Instruction.WAIT, Instruction.TRAIN),
+    },
+    Event.START_SENT: {Instruction.WAIT: Instruction.TRAIN, **ignored_in(Instruction.TRAIN)},
+    Event.STOP_SENT: {Instruction.TRAIN: Instruction.STOP},
+    Event.RELEASE_SENT: {
+        Instruction.WAIT: Instruction.EXIT_UNSTARTED,
+        Instruction.TRAIN: Instruction.EXIT,
+        Instruction.STOP: Instruction.EXIT,
+    },
+}
+
+ACTIVITY_TRANSITIONS: Transitions[Event, Activity] = {
+    Event.LACKS_DATA: {
+        Activity.ACTIVE: Activity.OUT_OF_DATA,
+        Activity.FINISHED: Activity.FINISHED_EARLY,
+        **ignored_in(*OUT_OF_WORK),
+    },
+    Event.HAS_DATA: {Activity.OUT_OF_DATA: Activity.ACTIVE, **ignored_in(Activity.ACTIVE, *FINISHED)},
+    Event.FINISHES: {
+        Activity.ACTIVE: Activity.FINISHED,
+        Activity.OUT_OF_DATA: Activity.FINISHED_EARLY,
+        **ignored_in(*FINISHED),
+    },
+    Event.FALLS_SHORT: dict.fromkeys(FINISHED, Activity.FINISHED_EARLY),
+}

@@ -14,7 +14,19 @@ from hf_diloco.protocol.link_meter import LinkMeter
 from hf_diloco.protocol.messages import RoundId, Version
 from hf_diloco.protocol.pace import Average
 from hf_diloco.protocol.syncer import member_states as states
-from hf_diloco.protocol.syncer.member_states import Activity, Connection, Event, Instruction
+from hf_diloco.protocol.syncer.member_states import (
+    FINISHED,
+    IN_ROUNDS,
+    LINKED,
+    OUT_OF_WORK,
+    RELEASED,
+    STARTED,
+    Activity,
+    Connection,
+    Event,
+    Instruction,
+)
+from hf_diloco.protocol.transitions import next_state
 
 IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
 IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
@@ -115,44 +127,12 @@ class Member:
 
     def transition(self, event: Event) -> None:
         """Change the learner's states according to the tables in ``member_states``."""
-        self.connection = states.CONNECTION_TRANSITIONS[self.connection].get(event, self.connection)
-        self.instruction = states.INSTRUCTION_TRANSITIONS[self.instruction].get(event, self.instruction)
-        self.activity = states.ACTIVITY_TRANSITIONS[self.activity].get(event, self.activity)
-
-    @property
-    def linked(self) -> bool:
-        """Whether the learner is connected."""
-        return self.connection in states.LINKED
-
-    @property
-    def is_leaving(self) -> bool:
-        """Whether the learner has sent ``Leaving`` on its current connection."""
-        return self.connection is Connection.LEAVING
-
-    @property
-    def left(self) -> bool:
-        """Whether the learner has left permanently."""
-        return self.connection is Connection.LEFT
-
-    @property
-    def training(self) -> bool:
-        """Whether the learner was sent ``Start``."""
-        return self.instruction in states.STARTED
-
-    @property
-    def released(self) -> bool:
-        """Whether the learner was told that it may exit."""
-        return self.instruction in states.RELEASED
-
-    @property
-    def finished(self) -> bool:
-        """Whether the learner has completed its training."""
-        return self.activity in states.FINISHED
-
-    @property
-    def out_of_data(self) -> bool:
-        """Whether the learner received no data for its last request, and has none left."""
-        return self.activity in states.OUT_OF_DATA
+        if event in states.CONNECTION_TRANSITIONS:
+            self.connection = next_state(states.CONNECTION_TRANSITIONS, self.connection, event)
+        if event in states.INSTRUCTION_TRANSITIONS:
+            self.instruction = next_state(states.INSTRUCTION_TRANSITIONS, self.instruction, event)
+        if event in states.ACTIVITY_TRANSITIONS:
+            self.activity = next_state(states.ACTIVITY_TRANSITIONS, self.activity, event)
 
     def hold(self, fragment_index: int, version: Version | None) -> None:
         """Record which version of a fragment the learner has. ``None`` means that it has no usable version."""
@@ -188,7 +168,7 @@ class Member:
 
     def present(self, now: float) -> bool:
         """Return whether the learner can take part in a round."""
-        if not (self.connection in states.LINKED and self.instruction in states.IN_ROUNDS and self.healed):
+        if not (self.connection in LINKED and self.instruction in IN_ROUNDS and self.healed):
             return False
         if self.progressed_at is not None and now < self.progressed_at + IDLE_SECONDS:
             return True  # the usual case, which is checked for every learner after every message
@@ -197,8 +177,8 @@ class Member:
 
     def hangs(self, now: float) -> bool:
         """Return whether the learner is connected but is not training, finishing or leaving."""
-        waits = self.finished or self.to_merge or self.released
-        return self.linked and not waits and not self.present(now)
+        waits = self.activity in FINISHED or self.to_merge or self.instruction in RELEASED
+        return self.connection in LINKED and not waits and not self.present(now)
 
     def may_be_asked(self, fragment_index: int) -> bool:
         """Return whether the learner is reachable and has applied the merge of its last update to this fragment."""
@@ -207,13 +187,13 @@ class Member:
 
     def state(self, now: float) -> str:
         """Return the state to display: joining, training, idle, finished, absent or left."""
-        if self.left:
+        if self.connection is Connection.LEFT:
             return "left"
-        if not self.linked:
+        if self.connection not in LINKED:
             return "absent"
-        if not (self.healed and self.training):
+        if not (self.healed and self.instruction in STARTED):
             return "joining"
-        if self.finished:
+        if self.activity in FINISHED:
             return "finished"
         idle_at = self.idle_at()
         return "idle" if idle_at is not None and now >= idle_at else "training"
@@ -224,7 +204,7 @@ class Member:
         if state == "joining":
             missing = f"has {self.num_held} of {len(self.fragments)} fragments"
             return "waiting for the run to start" if self.healed else missing
-        if state == "training" and self.out_of_data:
+        if state == "training" and self.activity in OUT_OF_WORK:
             return "has no data left; waiting for the other learners"
         if state in ("training", "idle") and self.progressed_at is not None:
             seconds = now - self.progressed_at
@@ -252,7 +232,7 @@ class Members(dict[int, Member]):
     def refresh(self, now: float) -> None:
         """Recompute ``present`` and ``pace_setter``, which are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
-        training = [member for member in self.present if not member.out_of_data] or self.present
+        training = [member for member in self.present if member.activity not in OUT_OF_WORK] or self.present
         first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
 
@@ -269,13 +249,18 @@ class Members(dict[int, Member]):
         departed = [
             member
             for member in self.values()
-            if not member.linked and (member.left or not member.training or member.absent_since <= absent_before)
+            if member.connection not in LINKED
+            and (
+                member.connection is Connection.LEFT
+                or member.instruction not in STARTED
+                or member.absent_since <= absent_before
+            )
         ]
-        departed.sort(key=lambda member: (not member.left, member.absent_since))
+        departed.sort(key=lambda member: (member.connection is not Connection.LEFT, member.absent_since))
         retired = [member for member in departed[:-num_kept] if not in_rounds(member.learner_id)]
         for member in retired:
             del self[member.learner_id]
-        self._num_retired += sum(member.left for member in retired)
+        self._num_retired += sum(member.connection is Connection.LEFT for member in retired)
         return retired
 
     def quorum(self) -> int:
@@ -286,7 +271,9 @@ class Members(dict[int, Member]):
         """
         if self._config.min_quorum == 1 or self.suspended_until is not None:  # the last to leave is merged alone
             return 1
-        num_done = sum(member.left or member.activity is not Activity.ACTIVE for member in self.values())
+        num_done = sum(
+            member.connection is Connection.LEFT or member.activity is not Activity.ACTIVE for member in self.values()
+        )
         num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done
         return max(min(self._config.min_quorum, num_others), 1)
 
@@ -300,21 +287,27 @@ class Members(dict[int, Member]):
         return {
             member.learner_id
             for member in self.values()
-            if not member.linked and not member.left and member.training and now < member.absent_since + timeout
+            if member.connection is Connection.ABSENT
+            and member.instruction in STARTED
+            and now < member.absent_since + timeout
         }
 
+    def connected(self) -> list[Member]:
+        """Return the learners that can be reached."""
+        return [member for member in self.values() if member.connection in LINKED]
+
     def linked(self, learner_ids: set[int]) -> set[int]:
-        return {learner_id for learner_id in learner_ids if self[learner_id].linked}
+        return {learner_id for learner_id in learner_ids if self[learner_id].connection in LINKED}
 
     def deadlines(self) -> list[float]:
         """Return the times at which a learner becomes idle or times out."""
         deadlines = []
         timeout = self._config.link_timeout_seconds
         for member in self.values():
-            if (idle_at := member.idle_at()) is not None and member.linked:
+            if (idle_at := member.idle_at()) is not None and member.connection in LINKED:
                 deadlines.append(idle_at)
-            if not member.linked and not member.left:
+            if member.connection is Connection.ABSENT:
                 deadlines.append(member.absent_since + timeout)
-            if member.released and not member.left:
+            if member.instruction in RELEASED and member.connection is not Connection.LEFT:
                 deadlines.append(member.released_at + timeout)
         return deadlines

@@ -16,6 +16,7 @@ from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FINAL_FORMAT, relative_size
+from hf_diloco.protocol.syncer.member_states import OUT_OF_WORK, Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.requests import Requests
 from hf_diloco.protocol.syncer.shares import WorkShares
@@ -135,7 +136,7 @@ class OpenRounds(dict[int, OpenRound]):
         present = self._members.present
         awaited = [member for member in present if self._traffic.is_awaited(member)]
         limit = self._flow.max_open_rounds()
-        if not any(member.is_leaving for member in present):
+        if not any(member.connection is Connection.LEAVING for member in present):
             limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, limit)
         quorum = self._members.quorum()
         num_open_before = len(self)
@@ -318,7 +319,11 @@ class OpenRounds(dict[int, OpenRound]):
         if not 0 < len(round.updates) < quorum:
             asked = [member for member in present if member.learner_id in round.asked_at]
             # A learner that is being shut down may have less time left than the others need for one step.
-            leaving = [one for one in asked if one.is_leaving and (one.to_merge or one.learner_id in round.updates)]
+            leaving = [
+                one
+                for one in asked
+                if one.connection is Connection.LEAVING and (one.to_merge or one.learner_id in round.updates)
+            ]
             if leaving:
                 return {member.learner_id for member in leaving}
             return {member.learner_id for member in asked}.difference(round.stragglers if round.updates else ())
@@ -378,7 +383,10 @@ class OpenRounds(dict[int, OpenRound]):
             return None
         upload = min((update.wire_format for update in round.updates.values()), key=relative_size)
         download = self._traffic.plan.download_format
-        if round.final or all(member.out_of_data or member.is_leaving for member in self._members.present):
+        if round.final or all(
+            member.activity in OUT_OF_WORK or member.connection is Connection.LEAVING
+            for member in self._members.present
+        ):
             download = max(download, SMALLEST_FINAL_FORMAT, key=relative_size)
         return None if upload == download == self._config.wire_format else Formats(upload, download)
 

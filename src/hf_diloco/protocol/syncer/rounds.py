@@ -20,9 +20,9 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
-from hf_diloco.protocol.syncer.ending import Completion, Ending, SaveFinal
+from hf_diloco.protocol.syncer.ending import MERGING, Completion, Ending, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.member_states import Event
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event
 from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.open_rounds import (
     AcceptUpdate,
@@ -104,7 +104,7 @@ class Rounds:
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         self._due = DueFragments(config)
-        phase = "draining" if recovered and recovered.ended else "training"
+        phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
         self._ending = Ending(config, self.members, phase, completion)
         self.has_values = recovered is not None
         for learner_id in set(recovered.known_learners) - {RETIRED} if recovered else ():
@@ -159,9 +159,9 @@ class Rounds:
 
         A run that has begun its final merges finishes instead.
         """
-        if self.phase == "training":
+        if self.phase is RunPhase.TRAINING:
             self.members.suspended_until = deadline
-            self._send_suspend([member for member in self.members.values() if member.linked], now)
+            self._send_suspend(self.members.connected(), now)
         return self._next_actions(now)
 
     def _send_suspend(self, members: Sequence[Member], now: float) -> None:
@@ -173,8 +173,10 @@ class Rounds:
         """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
         member = self.members.get(learner_id)
         # A run ends when its last learner leaves permanently. After an eviction, it waits for a replacement instead.
-        is_permanent = any(not other.left and other is not member for other in self.members.values())
-        if member is None or member.left or not (member.linked or is_permanent):
+        is_permanent = any(
+            other.connection is not Connection.LEFT and other is not member for other in self.members.values()
+        )
+        if member is None or member.connection is Connection.LEFT or not (member.connection in LINKED or is_permanent):
             return None
         return ms.Goodbye(reason=f"evicted: {reason}", for_good=is_permanent)
 
@@ -206,8 +208,8 @@ class Rounds:
         return self._next_actions(now)
 
     @property
-    def phase(self) -> str:
-        """The current phase of the run: ``training``, ``draining`` (final rounds), ``saving`` or ``finished``."""
+    def phase(self) -> RunPhase:
+        """The current phase of the run."""
         return self._ending.phase
 
     def present(self, now: float) -> list[Member]:
@@ -266,7 +268,7 @@ class Rounds:
 
     def _join(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         member = self.members.get(learner_id)
-        if member is None or member.incarnation != hello.incarnation or member.left:
+        if member is None or member.incarnation != hello.incarnation or member.connection is Connection.LEFT:
             member = self._new_member(learner_id, hello.incarnation)
         elif hello.continues_checkpoint:  # it has no fragment yet, but its parameters include the same merges
             previous, member = member, self._new_member(learner_id, hello.incarnation)
@@ -293,7 +295,7 @@ class Rounds:
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
         member.global_step = max(member.global_step, hello.global_step)
         self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
-        if member.training:
+        if member.instruction in STARTED:
             self._start(member)
 
     def _new_member(self, learner_id: int, incarnation: str) -> Member:
@@ -307,12 +309,12 @@ class Rounds:
         return member
 
     def _on_leaving(self, member: Member, now: float) -> None:
-        if member.linked:
+        if member.connection in LINKED:
             member.to_merge = set(range(len(self.current)))
             member.leaving_at = now
 
     def _on_goodbye(self, member: Member, message: ms.Goodbye, now: float) -> None:
-        if member.linked:
+        if member.connection in LINKED:
             member.absent_since = now
             member.absent_because = message.reason
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
@@ -327,7 +329,7 @@ class Rounds:
             self.current = [max(version, first) for version in self.current]
 
     def _on_progress(self, member: Member, message: ms.Progress, now: float) -> None:
-        if not member.linked:
+        if member.connection not in LINKED:
             return
         member.global_step = max(member.global_step, message.global_step)
         if message.step_seconds > 0:
@@ -338,7 +340,7 @@ class Rounds:
             member.progressed_at = now
         if message.finished:
             member.transition(Event.FINISHES)
-        if self.phase == "training" and member.present(now) and not member.finished:
+        if self.phase is RunPhase.TRAINING and member.present(now) and member.activity not in FINISHED:
             self._actions += self.open_rounds.ask_ahead(member, self._due, self.current, self.outer_step, now)
 
     def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
@@ -356,7 +358,7 @@ class Rounds:
         request = member.requests.get(update.fragment_index)
         if request is not None and request.round == update.round:
             del member.requests[update.fragment_index]
-            if request.is_late and self.phase in ("training", "draining"):
+            if request.is_late and self.phase in MERGING:
                 if update.steps and update.tokens:
                     self._actions.append(self.open_rounds.add_late(learner_id, update))
                 return
@@ -415,8 +417,8 @@ class Rounds:
         self._advance_clock()
         self._finish(now)
         self._actions += self.open_rounds.close(now)
-        if self.phase in ("training", "draining"):
-            self.open_rounds.open_due(self._due, self.current, now, final=self.phase == "draining")
+        if self.phase in MERGING:
+            self.open_rounds.open_due(self._due, self.current, now, final=self.phase is RunPhase.DRAINING)
         if not self._due and not self.open_rounds:
             self._actions += self._ending.save()
         self._actions += self.open_rounds.ask(self.current, now)
@@ -430,7 +432,7 @@ class Rounds:
     def _retire(self, now: float) -> None:
         for member in self.members.retire(now, self.open_rounds.involve):
             for held, merged in zip(member.fragments, self._merged_before, strict=True):
-                if held.awaits_merge and held.merged_update and not member.left:
+                if held.awaits_merge and held.merged_update and member.connection is not Connection.LEFT:
                     merged[member.learner_id] = held.merged_update  # if it does return, it must not send this again
                 else:
                     merged.pop(member.learner_id, None)
@@ -452,14 +454,14 @@ class Rounds:
         if round.final and round.late:  # a late update lacks its learner's last steps
             self._due[fragment_index] = round.outer_step
         self._pace.round_seconds.add(now - round.opened_at)
-        is_at_end = any(member.finished and not member.out_of_data for member in self.members.values())
-        if self.phase == "training" and not is_at_end:
+        is_at_end = any(member.activity is Activity.FINISHED for member in self.members.values())
+        if self.phase is RunPhase.TRAINING and not is_at_end:
             self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
 
     def _open_start_gate(self, now: float) -> None:
-        if self.started and all(member.training for member in self.members.values()):
+        if self.started and all(member.instruction in STARTED for member in self.members.values()):
             return
-        healed = [member for member in self.members.values() if member.linked and member.healed]
+        healed = [member for member in self.members.connected() if member.healed]
         if healed and self._first_healed_at is None:
             self._first_healed_at = now
         if not self.started and self._first_healed_at is not None and healed:
@@ -467,9 +469,9 @@ class Rounds:
             # Merges that began before a slow link was measured would leave it far behind.
             num_ready = sum(not member.upload_meter.is_probing for member in healed)
             self.started = num_ready >= self.config.expected_learners or late
-        if self.started and self.phase == "training":
+        if self.started and self.phase is RunPhase.TRAINING:
             for member in healed:
-                if not member.training:
+                if member.instruction not in STARTED:
                     self._start(member)
 
     def _start(self, member: Member) -> None:
@@ -481,14 +483,13 @@ class Rounds:
         if self.started:
             quorum = self.members.quorum()
             num_training = sum(member.state(now) == "training" for member in self.members.values())
-            waits = (
-                self.phase == "training" and num_training < quorum > 1
-            )  # waiting for a quorum of one is not reported
+            # Waiting for a quorum of one is not reported.
+            waits = self.phase is RunPhase.TRAINING and num_training < quorum > 1
             return {"learners_needed": quorum, "learners_here": num_training} if waits else {}
         opens_at = None if self._first_healed_at is None else self._first_healed_at + self.config.start_timeout_seconds
         return {
             "learners_needed": self.config.expected_learners,
-            "learners_here": sum(member.linked and member.healed for member in self.members.values()),
+            "learners_here": sum(member.healed for member in self.members.connected()),
             "starts_in_seconds": None if opens_at is None else max(opens_at - now, 0.0),
         }
 
@@ -496,7 +497,7 @@ class Rounds:
         pace_setter = self.members.pace_setter
         if len(self.members.present) < self.members.quorum():
             self._merged_at.clear()  # merges are delayed by missing learners, not by the network
-        if pace_setter is None or self.phase != "training":
+        if pace_setter is None or self.phase is not RunPhase.TRAINING:
             return
         self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
@@ -508,7 +509,7 @@ class Rounds:
         self._actions += self._ending.stop_stragglers(now)
         if self.started and self._ending.begins_to_drain(now):
             # With a quorum above 1, the clock has followed a slower learner than the one that finished the run.
-            finished_steps = [member.global_step for member in self.members.values() if member.finished]
+            finished_steps = [member.global_step for member in self.members.values() if member.activity in FINISHED]
             self.outer_step = max([self.outer_step, *finished_steps]) + 1
             self._due.all_at(self.outer_step)
 
@@ -521,7 +522,7 @@ class Rounds:
         recipients: dict[tuple[int, Version | None, bool], list[int]] = {}
         for member in self.members.values():
             outdated = [index for index in fragments if member.fragments[index].needs(self.current[index])]
-            if not member.linked or not outdated:
+            if member.connection not in LINKED or not outdated:
                 continue
             selected = self._flow.select(member, outdated, self._previous)
             selected = self.traffic.limit_catch_up(member, selected, self._previous)

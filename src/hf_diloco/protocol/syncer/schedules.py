@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
 
 _MIN_SPEED = 0.25  # of the mean tokens per second; a slower learner hardly enlarges the combined batch
@@ -59,7 +60,7 @@ class Schedules:
     def review(self, learner_id: int, progress: float, now: float) -> SetSchedule | None:
         """Return a new schedule for a learner that has reported a step, if its own is outdated."""
         learner, member = self._learners[learner_id], self._members[learner_id]
-        if learner.is_in_flight or member.finished:
+        if learner.is_in_flight or member.activity in FINISHED:
             return None
         working = self._working(now)
         held = learner.held.after(member.steps - learner.held_at_step)
@@ -102,12 +103,12 @@ class Schedules:
         returning = [self._members[learner_id] for learner_id in sorted(self._members.may_return(now))]
         unheard = [member for member in returning if not member.incarnation]
         candidates = [*self._members.present, *unheard, *self._reconnected(now)]
-        return [member for member in candidates if not (member.finished or member.out_of_data)]
+        return [member for member in candidates if member.activity is Activity.ACTIVE]
 
     def _reconnected(self, now: float) -> list[Member]:
         """Return the learners that trained under an earlier syncer, and have yet to report a step to this one."""
         since = now - IDLE_STEPS * self._members.pace_seconds
-        recent = [member for member in self._members.values() if member.linked and member.linked_at >= since]
+        recent = [member for member in self._members.connected() if member.linked_at >= since]
         return [member for member in recent if member.global_step and not member.steps]
 
     def _awaits_reports(self, now: float) -> bool:
@@ -120,7 +121,7 @@ def _send(learner: _Learner, schedule: Schedule, at_step: int) -> SetSchedule:
 
 
 def _is_paused(member: Member, now: float) -> bool:
-    if member.progressed_at is None or member.finished or member.out_of_data:
+    if member.progressed_at is None or member.activity is not Activity.ACTIVE:
         return False
     return now > member.progressed_at + max(_PAUSE_SECONDS, _PAUSE_STEPS * member.step_seconds)
 

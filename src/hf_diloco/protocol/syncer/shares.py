@@ -16,6 +16,7 @@ from hf_diloco.algorithm.divergence import share_of_diverged
 from hf_diloco.algorithm.weighting import share_of_step, step_scale
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Update, Version
+from hf_diloco.protocol.syncer.member_states import OUT_OF_WORK, Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 
 
@@ -69,7 +70,10 @@ class WorkShares:
         rates = {
             member.learner_id: member.tokens / member.steps / member.step_seconds
             for member in self._members.present
-            if member.steps and not member.out_of_data and member.learner_id not in updates and self._is_awaited(member)
+            if member.steps
+            and member.activity not in OUT_OF_WORK
+            and member.learner_id not in updates
+            and self._is_awaited(member)
         }
         for learner_id, update in updates.items():
             if update.diverged_at is None:
@@ -97,5 +101,5 @@ class WorkShares:
         num_uncounted_steps = max(self._initial[index].outer_step - update.diverged_at, 0)
         others = [other for other in self._members.values() if other is not member]
         # If all of them have left, one must still have trained those steps.
-        num_others = sum(not other.left for other in others) or min(len(others), 1)
+        num_others = sum(other.connection is not Connection.LEFT for other in others) or min(len(others), 1)
         return counted + num_uncounted_steps * num_others * update.tokens / update.steps

@@ -18,6 +18,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     plan_links,
     relative_size,
 )
+from hf_diloco.protocol.syncer.member_states import FINISHED, OUT_OF_WORK
 from hf_diloco.protocol.syncer.members import Member, Members
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -59,14 +60,16 @@ class Traffic:
 
     def refresh(self, outer_step: int, wanted_interval: float) -> None:
         """Plan again if the links have changed. ``wanted_interval`` is the merge interval on unlimited links."""
-        working = [member for member in self._members.present if not member.out_of_data] or self._members.present
+        working = [
+            member for member in self._members.present if member.activity not in OUT_OF_WORK
+        ] or self._members.present
         present = [member.learner_id for member in working]
         if self._refreshed_for == (outer_step, present):
             return
         self._refreshed_for = outer_step, present
         if step_times := [member.step_seconds for member in working if member.steps]:
             self.step_seconds = heapq.nsmallest(self._config.min_quorum, step_times)[-1]
-        measured = [member for member in self._members.values() if member.linked and not member.upload_meter.is_probing]
+        measured = [member for member in self._members.connected() if not member.upload_meter.is_probing]
         links = {member.learner_id: self._link_steps(member) for member in measured}
         idle = links.keys() - present
         if (links, wanted_interval, idle) != self._planned_for:
@@ -107,13 +110,13 @@ class Traffic:
 
     def is_awaited(self, member: Member) -> bool:
         """Return whether a learner is asked when a round opens, as opposed to ahead of time."""
-        if member.to_merge or member.out_of_data:
+        if member.to_merge or member.activity in OUT_OF_WORK:
             return True
         return not member.upload_meter.is_probing and self.upload_plan(member).role is Role.AWAITED
 
     def is_free(self, member: Member, now: float, num_planned: int = 0) -> bool:
         """Return whether an update that is requested now, after ``num_planned`` others, would not wait for the link."""
-        if member.to_merge or member.finished:
+        if member.to_merge or member.activity in FINISHED:
             return True  # without further steps, an update does not age
         backlog_seconds = num_planned * self.upload_seconds(member)
         if member.requests:
@@ -132,7 +135,7 @@ class Traffic:
         goes first, since it still gets by with a few differences, unless the learner can never catch up on all of them.
         """
         download_steps = self._links.get(member.learner_id, LinkSteps()).download
-        if 2 * download_steps <= self.plan.interval or member.finished or not member.healed:  # in fp32
+        if 2 * download_steps <= self.plan.interval or member.activity in FINISHED or not member.healed:  # in fp32
             return outdated
         fragments = member.fragments
         behind = [index for index in outdated if not fragments[index].accepts_difference(previous[index])]

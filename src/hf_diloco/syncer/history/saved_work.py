@@ -8,6 +8,8 @@ from typing import NamedTuple
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.saved_work import SavedWork, Work
+from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.syncer.status.accounting import Account
 
@@ -65,7 +67,7 @@ def decide_on_checkpoint(
 def _obstacle(saved: SavedWork, account: Account, rounds: Rounds, num_data_records: int, num_steps: int) -> str | None:
     """Return why the ``num_steps`` unmerged steps of a checkpoint cannot be merged, if there is a reason."""
     member = rounds.members.get(account.learner_id)
-    if rounds.phase != "training":
+    if rounds.phase is not RunPhase.TRAINING:
         return "the run has finished"
     if rounds.config.on_arrival != "carry":
         return "this run overwrites unmerged steps"
@@ -74,7 +76,7 @@ def _obstacle(saved: SavedWork, account: Account, rounds: Rounds, num_data_recor
             "the script did not resume from it with the same weights, sharding and data, or it does not hold the "
             "local weights of an outage"
         )
-    if member is not None and member.left:
+    if member is not None and member.connection is Connection.LEFT:
         return "the learner had left the run"
     # The counters of a process must never go back.
     has_later_steps = account.trained.get(saved.incarnation, 0) > saved.trained.tokens

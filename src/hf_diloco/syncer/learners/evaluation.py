@@ -9,6 +9,7 @@ from collections.abc import Collection
 
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import Evaluation
@@ -34,7 +35,7 @@ class EvaluationSchedule:
     def request_if_due(self, outer_step: int) -> None:
         """Request an evaluation from the available learner with the lowest ID, if one is due and none is running."""
         every = self._rounds.config.eval_every
-        if every is None or self.evaluator is not None or self._rounds.phase != "training":
+        if every is None or self.evaluator is not None or self._rounds.phase is not RunPhase.TRAINING:
             return
         if outer_step // every > self._last_step // every and (present := self._rounds.present(time.monotonic())):
             self.evaluator = min(member.learner_id for member in present)

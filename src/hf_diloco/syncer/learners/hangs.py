@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from hf_diloco.protocol.syncer.member_states import LINKED, RELEASED, STARTED
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
 from hf_diloco.storage.tape import Tape
 
@@ -55,10 +56,10 @@ class Hangs:
 
 def is_stalled(member: Member, now: float) -> bool:
     """Return whether a learner should be training, but has taken no step recently."""
-    return member.training and member.healed and member.hangs(now)
+    return member.instruction in STARTED and member.healed and member.hangs(now)
 
 
 def only_stalled_remain(members: Mapping[int, Member], now: float) -> bool:
     """Return whether some learners have yet to receive the final parameters, and all of them are stalled."""
-    waiting = [member for member in members.values() if member.linked and not member.released]
+    waiting = [one for one in members.values() if one.connection in LINKED and one.instruction not in RELEASED]
     return bool(waiting) and all(is_stalled(member, now) for member in waiting)

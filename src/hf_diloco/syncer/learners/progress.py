@@ -10,6 +10,8 @@ from dataclasses import replace
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
+from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.member_states import FINISHED, Connection
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
@@ -120,7 +122,7 @@ class SharedProgress:
 
     def review(self, learner_id: int) -> None:
         """Update a learner's schedule and the estimated length of the run after a report of its progress."""
-        if self._rounds.phase != "training":
+        if self._rounds.phase is not RunPhase.TRAINING:
             return
         now = time.monotonic()
         share = self._share_of_tokens(now)
@@ -152,10 +154,12 @@ class SharedProgress:
             self._run_spec.config = replace(self._run_spec.config, total_steps=total_steps)
 
     def _warn_of_early_end(self, member: Member, now: float) -> None:
-        if not member.finished or member.learner_id in self._ended_early:
+        if member.activity not in FINISHED or member.learner_id in self._ended_early:
             return
         share = self.completion(member, now)
-        has_others = not all(other.finished or other.left for other in self._rounds.members.values())
+        has_others = not all(
+            other.activity in FINISHED or other.connection is Connection.LEFT for other in self._rounds.members.values()
+        )
         if has_others and share < 1 - LENGTH_TOLERANCE:
             self._ended_early.add(member.learner_id)
             self._tape.warn(

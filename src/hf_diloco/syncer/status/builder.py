@@ -13,6 +13,8 @@ import msgspec
 import hf_diloco
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
@@ -134,8 +136,8 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.note = f"evicted: {reason}"
         member = run.rounds.members.get(learner.learner_id)
         if member is not None and member.incarnation:  # else it left under an earlier syncer
-            learner.finished = member.finished
-        if member is not None and member.linked:
+            learner.finished = member.activity in FINISHED
+        if member is not None and member.connection in LINKED:
             upload = run.rounds.traffic.upload_plan(member)
             learner.wire_format = upload.wire_format
             learner.sync_every = round(upload.interval)
@@ -150,7 +152,7 @@ def _rate(seconds_per_byte: float | None) -> float | None:
 
 
 def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, str]]:
-    is_over = run.rounds.phase == "finished"
+    is_over = run.rounds.phase is RunPhase.FINISHED
     learners = {}
     if run.ancestry.began_as_branch:  # it counts the original run's learners, but expects none of them
         learners = dict.fromkeys(run.ledger.accounts, ("left", "trained the original run"))
@@ -169,11 +171,11 @@ def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, s
 def _state_name(run: RunCoordinator) -> str:
     if not run.rounds.started:
         return "waiting"
-    if run.rounds.phase == "finished":
+    if run.rounds.phase is RunPhase.FINISHED:
         return "finished"
-    if run.rounds.phase in ("draining", "saving"):
+    if run.rounds.phase in (RunPhase.DRAINING, RunPhase.SAVING):
         return "finishing"
-    return "training" if any(member.linked for member in run.rounds.members.values()) else "no learners"
+    return "training" if run.rounds.members.connected() else "no learners"
 
 
 def _describe_bottleneck(status: Status, ledger: Ledger, cpu_load: float) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.loss_spikes import Spike, SpikeDetector
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, OUT_OF_WORK
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.participation import Participation
 from hf_diloco.storage import events
@@ -42,7 +43,7 @@ class RunHealth:
         is_awaited: Callable[[Member], bool] = lambda _: True,
     ) -> None:
         """Examine a merge, given all learners of the run. Only those that merges wait for can miss one."""
-        connected = [member for member in members if member.linked and not member.finished]
+        connected = [member for member in members if member.connection in LINKED and member.activity not in FINISHED]
         self._count_participants(merge, list(filter(is_awaited, connected)), now)
         losses = {member.learner_id: self._ledger.account(member.learner_id).loss for member in connected}
         if spike := self._spikes.add(merge.version.outer_step, losses):
@@ -59,7 +60,7 @@ class RunHealth:
             member
             for member in connected
             if member.state(now) == "training"
-            and not member.out_of_data
+            and member.activity not in OUT_OF_WORK
             and self._ledger.account(member.learner_id).refused[0] <= previous_at  # faults have their own warnings
         ]
         merged = {participant.learner_id for participant in merge.participants}
