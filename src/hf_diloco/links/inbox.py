@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,6 +12,7 @@ from dataclasses import dataclass, field
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import LinkEvent, LinkUp, Received
 from hf_diloco.links.transports import Arrival
+from hf_diloco.protocol.link_meter import with_arrival
 from hf_diloco.protocol.message_json import from_wire
 
 _MAX_MESSAGES = 10_000  # per connection
@@ -64,7 +66,8 @@ class Inbox:
 def decode(learner_id: int, arrival: Arrival) -> Received:
     """Decode and validate a raw message. If it is invalid, release its payload and raise `MessageError`."""
     try:
-        return LentReceived(learner_id, from_wire(arrival.document), arrival.payload, [arrival.release])
+        message = with_arrival(from_wire(arrival.document), time.monotonic())
+        return LentReceived(learner_id, message, arrival.payload, [arrival.release])
     except MessageError:
         arrival.release()
         raise

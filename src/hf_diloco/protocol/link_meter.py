@@ -3,6 +3,9 @@
 The sender stamps messages with its own clock. The delay of a message without a payload is the latency plus the offset
 between the two clocks. Whatever a payload takes beyond that, and beyond its wait for earlier payloads, is transfer
 time. If learners share a bottleneck, such as the syncer's own link, each measures its part of it.
+
+Probes measure both directions before the first fragment is sent. A learner's small messages also name its latest
+payload. If they keep overtaking that payload, the estimate of the upload falls without waiting for it to arrive.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from hf_diloco.protocol import messages as ms
 
 NOISE_SECONDS = 0.1  # a busy host delays a transfer by this much, however fast its link is
 NUM_PROBES = 3
+_RETRANSMISSION_SECONDS = 1.0  # lost packets can delay a payload by this much while small messages pass
+_OVERDUE_RATIO = 2.0  # of a transfer's time to the expected one
 _MAX_PROBE_BYTES = 2 << 20
 _PARAMETERS_PER_PROBE_BYTE = 64
 _NUM_DELAYS = 32
@@ -24,12 +29,32 @@ _SAMPLES_PER_MODEL = 8
 
 
 def stamped(
-    message: ms.Message, num_bytes: int, now: float, download_seconds_per_byte: float | None = None
+    message: ms.Message,
+    num_bytes: int,
+    now: float,
+    download_seconds_per_byte: float | None = None,
+    last_payload: tuple[float, int] | None = None,
 ) -> ms.Message:
     """Add the time and the payload size to a message that is about to be sent, if its receiver measures them."""
     if not isinstance(message, ms.Stamped):
         return message
-    return replace(message, stamp=ms.Stamp(now, num_bytes, download_seconds_per_byte))
+    return replace(message, stamp=ms.Stamp(now, num_bytes, download_seconds_per_byte, last_payload))
+
+
+def with_arrival(message: ms.Message, now: float) -> ms.Message:
+    """Add the time of arrival to a stamped message, so that its wait for a busy receiver is not measured."""
+    if not isinstance(message, ms.Stamped) or message.stamp is None:
+        return message
+    return replace(message, stamp=message.stamp._replace(arrived_at=now))
+
+
+def forwarded(update: ms.Update, envelope: ms.Stamp | None) -> ms.Update:
+    """Convert an update's time of arrival at a shard to the clock of the coordinator, which received ``envelope``."""
+    stamp = update.stamp
+    if stamp is None or stamp.arrived_at is None or envelope is None or envelope.arrived_at is None:
+        return update
+    waited_seconds = envelope.sent_at - stamp.arrived_at
+    return replace(update, stamp=stamp._replace(arrived_at=envelope.arrived_at - waited_seconds))
 
 
 def probe_bytes(num_parameters: int) -> int:
@@ -57,6 +82,10 @@ class LinkMeter:
         self._transfers: list[tuple[float, int]] = []  # seconds and bytes, for the next sample
         self._probes: list[float] | None = None  # seconds per byte, while probes are arriving
         self._busy_until = -math.inf
+        self._is_sharded = False
+        self._complete_until: float | None = None  # no payload that was sent by this time is still in transit
+        self._awaited: tuple[float, int] | None = None  # when a payload in transit was sent, and its size
+        self._is_overdue = False
 
     @property
     def is_probing(self) -> bool:
@@ -66,29 +95,53 @@ class LinkMeter:
     def set_layout(self, num_fragments: int, num_syncer_shards: int) -> None:
         """Choose the size of a sample. Transfers with different shards overlap, so only their sum is meaningful."""
         self._transfers_per_sample = max(num_fragments // _SAMPLES_PER_MODEL, num_syncer_shards)
+        self._is_sharded = num_syncer_shards > 1
 
     def reconnect(self) -> None:
         """Keep the estimate for a new connection, whose other end may have another clock."""
         self._delays.clear()
-        self._probes = None
+        self._probes = self._complete_until = self._awaited = None
 
     def record(self, message: ms.Message, now: float) -> None:
-        """Record the arrival of a message."""
+        """Record the arrival of a message, which happened ``now`` unless its stamp has an earlier time."""
         if not isinstance(message, ms.Stamped) or message.stamp is None:
             return
-        sent_at, num_bytes, _ = message.stamp
-        if num_bytes <= 0:
-            self._delays.append(now - sent_at)
-            if isinstance(message, ms.Probe):
+        stamp = message.stamp
+        arrived_at = now if stamp.arrived_at is None else stamp.arrived_at
+        if stamp.num_bytes <= 0:
+            self._delays.append(arrived_at - stamp.sent_at)
+            if isinstance(message, ms.Probe) and not message.is_result:
                 self._probes = []
+            if not self._is_sharded:  # otherwise a missing payload may be waiting in a busy shard
+                self._check_transfer(stamp)
             return
         if self._delays:
-            seconds = max(now - max(sent_at + min(self._delays), self._busy_until), 0.0)
+            seconds = max(arrived_at - max(stamp.sent_at + min(self._delays), self._busy_until), 0.0)
             if isinstance(message, ms.Probe):
-                self._add_probe(seconds, num_bytes)
+                self._add_probe(seconds, stamp.num_bytes)
             else:
-                self._add_transfer(seconds, num_bytes)
-        self._busy_until = now
+                self._add_transfer(seconds, stamp.num_bytes)
+        self._busy_until = max(self._busy_until, arrived_at)
+        self._complete_until = stamp.sent_at
+        self._awaited = None
+
+    def _check_transfer(self, stamp: ms.Stamp) -> None:
+        """Lower the estimated rate if a small message has overtaken a payload that should have arrived long ago."""
+        if self._complete_until is None:
+            self._complete_until = stamp.sent_at
+        self._awaited = self._awaited or stamp.last_payload
+        if self._awaited is None or self.seconds_per_byte is None:
+            return
+        sent_at, num_bytes = self._awaited
+        if sent_at <= self._complete_until or num_bytes <= 0:
+            self._awaited = None
+            return
+        # Times on the sender's clock, so that the delay of the small message itself does not count.
+        began_at = max(sent_at, self._busy_until - min(self._delays))
+        at_least = (stamp.sent_at - began_at - _RETRANSMISSION_SECONDS) / num_bytes
+        if at_least > _OVERDUE_RATIO * self.seconds_per_byte or self._is_overdue:
+            self._is_overdue = True
+            self.seconds_per_byte = max(self.seconds_per_byte, at_least)
 
     def _add_probe(self, seconds: float, num_bytes: int) -> None:
         if self._probes is None:
@@ -101,6 +154,12 @@ class LinkMeter:
             self._probes = None
 
     def _add_transfer(self, seconds: float, num_bytes: int) -> None:
+        if self._is_overdue:  # the link has changed, so the earlier samples must not outvote this one
+            self._is_overdue = False
+            self.seconds_per_byte = seconds / num_bytes
+            self._samples = deque([self.seconds_per_byte], maxlen=_NUM_SAMPLES)
+            self._transfers.clear()
+            return
         self._transfers.append((seconds, num_bytes))
         if len(self._transfers) >= self._transfers_per_sample:
             durations, sizes = zip(*self._transfers, strict=True)

@@ -57,6 +57,8 @@ class Stamp(NamedTuple):
     sent_at: float
     num_bytes: int
     download_seconds_per_byte: float | None = None  # from a learner that has measured it
+    last_payload: tuple[float, int] | None = None  # from a learner: `sent_at` and `num_bytes` of its latest payload
+    arrived_at: float | None = None  # on the receiver's clock; set by its link, before the message waits in a queue
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,9 +112,10 @@ class Hello:
 
 @dataclass(frozen=True, kw_only=True)
 class Probe(Stamped):
-    """Lets the syncer measure the upload. One without a payload announces those with one, whose content is ignored."""
+    """Measures the upload, and the download when the syncer echoes it. One without a payload announces the others."""
 
     num_bytes: int = 0
+    is_result: bool = False  # answers the last echo, so that its stamp reports the download rate
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -543,7 +546,7 @@ class Attached:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ShardControl:
+class ShardControl(Stamped):
     """Wraps a message from :mod:`hf_diloco.protocol.shard_messages`. The payload is usually empty."""
 
     body: str

@@ -305,6 +305,8 @@ class RunCoordinator:
             case ms.DataReport():
                 self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
             case ms.Probe():
+                if not message.is_result:
+                    self._links.send([learner_id], stamped(message, message.num_bytes, time.monotonic()), payload)
                 self._handle(learner_id, message)
             case ms.TrainedExamples():
                 self.overlap.take(learner_id, message)

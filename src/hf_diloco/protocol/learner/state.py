@@ -91,6 +91,7 @@ class LinkState:
     down_since: float = 0.0  # or when the syncer last answered that it is starting
     sent_reason: str | None = None  # the leaving reason last sent on this connection
     download_meter: LinkMeter = field(default_factory=LinkMeter)
+    last_payload: tuple[float, int] | None = None  # see `Stamp`
     interval_steps: int = 0  # of the last `Ask`
 
     @property
@@ -208,7 +209,9 @@ class LearnerState:
 
     def stamped(self, message: ms.Message, num_bytes: int, now: float) -> ms.Message:
         """Add the measurements of the link to a message that is about to be sent with ``num_bytes`` of payload."""
-        return stamped(message, num_bytes, now, self.link.download_meter.seconds_per_byte)
+        if num_bytes and isinstance(message, ms.Update):
+            self.link.last_payload = now, num_bytes
+        return stamped(message, num_bytes, now, self.link.download_meter.seconds_per_byte, self.link.last_payload)
 
     def saved_work(self) -> SavedWork:
         """Describe the steps of this process for a checkpoint.
@@ -283,8 +286,11 @@ class LearnerState:
             LearnerRefusedError: The syncer serves a different run.
             MessageError: The message refers to an unknown fragment.
         """
+        was_probing = self.link.download_meter.is_probing
         self.link.download_meter.record(message, now)
         match message:
+            case ms.Probe() if was_probing and not self.link.download_meter.is_probing:
+                return ms.Probe(is_result=True)
             case ms.Welcome():
                 self._on_welcome(message)
             case ms.CheckpointAhead():

@@ -14,6 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+import msgspec
 from torch import Tensor
 
 import hf_diloco
@@ -22,6 +23,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.link_meter import forwarded
 from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, fragments_of, owner_of
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import read_meta
@@ -149,6 +151,8 @@ class RemoteShards:
             self._links.send([event.learner_id], ms.Refused(reason=reason))
             return
         message = sm.unpack(event.message)
+        if isinstance(message, sm.UpdateArrived):
+            message = msgspec.structs.replace(message, update=forwarded(message.update, event.message.stamp))
         peer = self._peers.get(index)
         if isinstance(message, sm.Register):
             self._register(index, message)

@@ -22,6 +22,7 @@ from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.storage.fragment_files import fragment_path, read_fragment
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, replay_journal
@@ -143,7 +144,7 @@ class ShardService:
         self._threads[-1].start()
 
     def _send(self, message: sm.ShardMessage, payload: Tensor = IN_ORDER) -> None:
-        self._coordinator.send(sm.pack(message), payload)
+        self._coordinator.send(stamped(sm.pack(message), 0, time.monotonic()), payload)
 
     def _poll(self) -> None:
         if self._warn_at is not None and time.monotonic() >= self._warn_at:
