@@ -2,6 +2,7 @@
 
     python benchmarks/network/transports.py throughput
     python benchmarks/network/transports.py steps --mbps 20
+    python benchmarks/network/transports.py latency --mbps 0.5 --round-trip-ms 40 --seconds 60
 
 Needs root, gcc and iproute2. The syncer's end and the learner's end run in two network namespaces, which long_path.c
 connects with an MTU of 9,000 bytes.
@@ -13,6 +14,8 @@ time and memory (PSS) cover an end and its helper processes. Memory is what the 
 in for a trainer that launches GPU kernels and so needs the GIL all the time. It takes turns with an identical process
 without a link, on a core that only these two threads use. Time lost to other programs is subtracted. With
 `--transports rpc`, the script also runs on earlier releases.
+
+`latency` fills a new connection in both directions, and measures the round trip of small messages meanwhile.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import json
 import multiprocessing
 import os
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -48,6 +52,7 @@ from hf_diloco.protocol.messages import Notice
 PLAIN_PORT = 7000
 STEPS_PER_TURN = 10
 NUM_IN_FLIGHT = 6
+PING_PAUSE_SECONDS = 0.25
 COMMAND = [sys.executable, str(Path(__file__).resolve()), *sys.argv[1:]]
 
 
@@ -121,6 +126,33 @@ def learner_throughput(link: Any, options: argparse.Namespace) -> dict[str, floa
 
     before = cpu_seconds()
     return {"up": seconds_of(upload), "down": seconds_of(download), "cpu": cpu_seconds() - before}
+
+
+def learner_latency(link: Any, options: argparse.Namespace) -> dict[str, float]:
+    payload = torch.ones(latency_payload_bytes(options), dtype=torch.uint8)
+    began = time.monotonic()
+    link.send(Notice(text="download"))
+    for _ in range(options.num_payloads):
+        link.send(Notice(text="discard"), payload)
+    link.send(Notice(text="echo"), payload[:0])
+    round_trips = []
+    num_missing = options.num_payloads + 1
+    while num_missing:
+        time.sleep(PING_PAUSE_SECONDS)
+        sent_at = time.monotonic()
+        link.send(Notice(text="echo"))
+        while isinstance(event := link.receive(10 * options.seconds), Received) and event.payload is not None:
+            num_missing -= 1
+            event.release()
+        if not isinstance(event, Received):
+            raise SystemExit(f"The connection failed after {time.monotonic() - began:.0f} s: {event}")
+        round_trips.append(time.monotonic() - sent_at)
+    used = options.seconds / (time.monotonic() - began)
+    return {"median": statistics.median(round_trips), "longest": max(round_trips), "used": used}
+
+
+def latency_payload_bytes(options: argparse.Namespace) -> int:
+    return round(options.mbps * 1e6 / 8 * options.seconds / options.num_payloads)
 
 
 def make_trainer(core: int) -> Callable[[], tuple[int, float]]:
@@ -198,7 +230,7 @@ def run_learner(options: argparse.Namespace) -> None:
         result = {"1 up": plain_seconds("up", 1, num_bytes)}
         print(json.dumps(result | {f"8 {way}": plain_seconds(way, 8, num_bytes) for way in ("up", "down")}))
         return
-    work = learner_throughput
+    work = learner_latency if options.part == "latency" else learner_throughput
     if options.part == "steps":
         train = make_trainer(options.training_core)
         work = partial(learner_steps, train=train, control=start_control(train))
@@ -217,7 +249,8 @@ def run_learner(options: argparse.Namespace) -> None:
 def run_syncer(transport: str, namespace: str, certificate: Path, options: argparse.Namespace) -> dict[str, float]:
     """Serve one learner process, and return the measurements of both ends."""
     token = write_token("benchmark", certificate.read_text())
-    payload = torch.ones(options.megabytes * 10**6, dtype=torch.uint8)
+    num_bytes = latency_payload_bytes(options) if options.part == "latency" else options.megabytes * 10**6
+    payload = torch.ones(num_bytes, dtype=torch.uint8)
     memory = memory_bytes()
     links = syncer_end.NetworkSyncerLinks(NEAR, 0, token, certificate=certificate, transport=transport)
     with contextlib.closing(links):
@@ -258,6 +291,13 @@ def compare(options: argparse.Namespace) -> None:
             print(f"1 socket: {one:.0f} Mbit/s up\n8 sockets: {up:.0f} Mbit/s up, {down:.0f} Mbit/s down", flush=True)
         for transport in options.transports:
             found = run_syncer(transport, namespace, certificate, options)
+            if options.part == "latency":
+                print(
+                    f"{transport}: small messages return in {found['median']:.2f} s, at most {found['longest']:.2f} s, "
+                    f"while payloads use {found['used']:.2f} of the link",
+                    flush=True,
+                )
+                continue
             if options.part == "steps":
                 print(
                     f"{transport}: {found['idle']:.1f} steps/s without a link, {found['busy']:.1f} steps/s with "
@@ -274,7 +314,7 @@ def compare(options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=("throughput", "steps"))
+    parser.add_argument("part", choices=("throughput", "steps", "latency"))
     parser.add_argument("--transports", nargs="+", choices=("direct", "rpc"), default=["direct", "rpc"])
     parser.add_argument("--mbps", type=float, default=1000, help="Rate of the path in each direction.")
     parser.add_argument("--round-trip-ms", type=float, default=100)
@@ -282,7 +322,7 @@ def main() -> None:
     parser.add_argument("--congestion-control", help="A TCP algorithm such as cubic. Defaults to the system's.")
     parser.add_argument("--megabytes", type=int, default=64, help="Size of a payload, for throughput.")
     parser.add_argument("--num-payloads", type=int, default=6)
-    parser.add_argument("--seconds", type=float, default=8, help="Duration of the measurement, for steps.")
+    parser.add_argument("--seconds", type=float, default=8, help="Duration of the measurement, for steps and latency.")
     parser.add_argument("--training-core", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--learner", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
