@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from transformers import Adafactor
 
+from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.learner.step_scaling import StepScaling
 from hf_diloco.learner.warm_up import MOST_STEPS, has_optimizer_state, warm_up, warm_up_steps
 from hf_diloco.protocol.schedule import Schedule
@@ -109,3 +110,46 @@ def test_warm_up_combines_with_the_rate_factor_of_the_run():
     optimizer.step()
     assert weight.item() == pytest.approx(-0.5 / num_steps)
     assert (optimizer.param_groups[0]["lr"], scaling.learning_rate) == (1.0, 0.5)
+
+
+class Subclass(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+class Delegating(torch.optim.Optimizer):
+    def __init__(self, weights, lr):
+        self.inner = torch.optim.SGD(weights, lr=lr)
+        self.param_groups = self.inner.param_groups
+
+    def step(self, closure=None):
+        self.inner.step()
+
+
+def halved(kind, **options):
+    weight = torch.zeros(1, requires_grad=True)
+    weight.grad = torch.ones(1)
+    torch.optim.SGD([weight])  # makes PyTorch run the hooks in the base class too
+    optimizer = kind([weight], **options)
+    scaling = StepScaling(optimizer)
+    scaling.begin(1.0)
+    scaling.schedule = Schedule(rate_factor=0.5)
+    return weight, optimizer
+
+
+@pytest.mark.parametrize("kind", [Subclass, Delegating])
+def test_step_of_custom_optimizer_is_scaled_once(kind):
+    weight, optimizer = halved(kind, lr=1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0)
+    num_steps = warm_up(optimizer)
+    for _ in range(2):
+        optimizer.step()
+        scheduler.step()
+    assert weight.item() == pytest.approx(-0.5 * (1 + 2) / num_steps)
+
+
+def test_optimizer_with_its_own_rate_gets_one_warning():
+    _, optimizer = halved(Adafactor)
+    with pytest.warns(DiLoCoWarning, match="Adafactor computes its own rate"):
+        optimizer.step()
+    optimizer.step()

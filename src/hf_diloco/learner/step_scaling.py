@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import warnings
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 
+from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.learner.warm_up import around_steps, change_rates, restore_rates
 from hf_diloco.learner.weight_decay import scale_weight_decay
 from hf_diloco.protocol.schedule import Schedule
@@ -29,6 +31,7 @@ class StepScaling:
         self.learning_rate: float | None = None
         self._optimizer = optimizer
         self._hooks = ExitStack()
+        self._has_warned = False
 
     def begin(self, decay_factor: float, *, legacy_decay: bool = False) -> None:
         """Start scaling the optimizer's steps, with the decay factor that applies until the first schedule."""
@@ -47,8 +50,20 @@ class StepScaling:
     def _scale_rates(self) -> None:
         if (factor := self.schedule.rate_factor) != 1:
             change_rates(self._optimizer, lambda rate: rate * factor)
+            self._warn_of_own_rates(factor)
         rates = [group.get("lr") for group in self._optimizer.param_groups]
         self.learning_rate = max((float(rate) for rate in rates if _is_reportable(rate)), default=None)
+
+    def _warn_of_own_rates(self, factor: float) -> None:
+        groups = self._optimizer.param_groups
+        if not self._has_warned and any(group["lr"] is None or group.get("relative_step") for group in groups):
+            self._has_warned = True
+            warnings.warn(
+                f"The run multiplies the learning rate by {factor:g}, but {type(self._optimizer).__name__} computes "
+                "its own rate and ignores this. Give it an explicit lr (for Adafactor, with relative_step=False).",
+                DiLoCoWarning,
+                stacklevel=2,
+            )
 
 
 def _is_reportable(rate: Any) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
+from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -80,30 +82,42 @@ def around_steps(
 ) -> Callable[[], None]:
     """Register callbacks that run before and after every optimizer step, and return a function that removes them.
 
-    The callbacks also run for skipped steps. For DeepSpeed ZeRO optimizers, ``step`` is wrapped instead of hooked,
-    because they do not support hooks and may step their inner optimizer several times.
+    The callbacks also run for skipped steps. If an optimizer does not support hooks, its ``step`` is wrapped instead.
+    That applies to DeepSpeed ZeRO, and to subclasses that delegate to other optimizers without calling the constructor.
     """
     calls: list[Callable[[], None]] = [before, after]
+    next_index = 0
 
     def call(index: int) -> None:
-        if calls:
+        nonlocal next_index
+        if calls and index == next_index:  # PyTorch runs the hooks again when a subclass calls `super().step()`
+            next_index = 1 - index
             calls[index]()
 
-    if isinstance(optimizer, Optimizer):
+    if _supports_hooks(optimizer):
         optimizer.register_step_pre_hook(lambda *_: call(0))
         optimizer.register_step_post_hook(lambda *_: call(1))
     else:
         step = optimizer.step
 
-        def watched(*args: Any, **kwargs: Any) -> Any:
+        @functools.wraps(step)  # a scheduler looks for its mark on the method
+        def watched(_: Any, *args: Any, **kwargs: Any) -> Any:
             call(0)
             result = step(*args, **kwargs)
             call(1)
             return result
 
-        optimizer.step = watched
+        optimizer.step = MethodType(watched, optimizer)
     # Leave the hooks and wrapper installed: torch may be iterating over the hooks, or `step` may be wrapped again.
     return calls.clear
+
+
+def _supports_hooks(optimizer: Any) -> bool:
+    try:
+        optimizer.register_step_pre_hook(lambda *_: None).remove()
+    except AttributeError:
+        return False
+    return isinstance(optimizer, Optimizer)
 
 
 if not TYPE_CHECKING:

@@ -55,7 +55,7 @@ def is_decay_scalable(optimizer: Any) -> bool:
 def normalizes_gradients(optimizer: Any) -> bool:
     """Return whether an optimizer is like Adam or Muon, whose steps do not depend on the scale of the gradients."""
     groups = getattr(optimizer, "param_groups", ())
-    return _is_muon(optimizer) or (bool(groups) and all("betas" in group or group.get("use_muon") for group in groups))
+    return _is_muon(optimizer) or (bool(groups) and all("betas" in group or _is_muon_group(group) for group in groups))
 
 
 def _unwrapped(optimizer: Any) -> Any:
@@ -68,13 +68,18 @@ def _is_muon(optimizer: Any) -> bool:
     return "muon" in type(_unwrapped(optimizer)).__name__.lower()  # its implementations share no base class or option
 
 
+def _is_muon_group(group: dict[str, Any]) -> bool:
+    """Recognize the groups of Muon in an optimizer that combines it with another."""
+    return bool(group.get("use_muon", "ns_coefficients" in group))
+
+
 def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
     """Return the groups to scale. SGD does not normalize the gradient, and an L2 penalty is normalized with it."""
     is_muon = _is_muon(optimizer)
     is_adamw = getattr(_unwrapped(optimizer), "adam_w_mode", True)  # DeepSpeed keeps this option outside the groups
 
     def is_decoupled(group: dict[str, Any]) -> bool:
-        return bool(group.get("use_muon") or (is_adamw if "betas" in group else is_muon))
+        return bool(_is_muon_group(group) or (is_adamw if "betas" in group else is_muon))
 
     return list(filter(is_decoupled, _decaying_groups(optimizer)))
 
