@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable
 
+from hf_diloco import timebase as time
 from hf_diloco.learner.agreement import Control
 from hf_diloco.learner.exchange import Exchange
 

@@ -12,13 +12,13 @@ import math
 import queue
 import random
 import threading
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
 from torch import Tensor
 
+from hf_diloco import timebase as time
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.arithmetic import exact_denormals
 from hf_diloco.algorithm.arrival import write_correction

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from hf_diloco import timebase as time
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
@@ -77,6 +77,7 @@ class RunCoordinator:
         mirror: Mirror,
         resumption: Resumption,
         saved: SavedRun | None = None,
+        journal: Journal | None = None,
     ) -> None:
         incarnation = resumption.incarnation
         self.run_spec = run_spec
@@ -103,7 +104,7 @@ class RunCoordinator:
         self._links = links
         self._tape = tape
         self._lost_until = 0  # step of the last merge that could not be restored
-        journal = Journal(run_directory.journal, tape, overlap=True)
+        journal = journal or Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from hf_diloco import timebase as time
 from hf_diloco.core.spans import Spans
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.protocol import messages as ms

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from hf_diloco import timebase as time
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks

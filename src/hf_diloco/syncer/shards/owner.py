@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -14,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from torch import Tensor
 
+from hf_diloco import timebase as time
 from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms

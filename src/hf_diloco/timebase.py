@@ -1,0 +1,26 @@
+"""The clock of the code that runs in both real and virtual time. Such a module imports this one as ``time``."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_virtual_clock: ContextVar[Callable[[], float] | None] = ContextVar("virtual_clock", default=None)
+
+
+def monotonic() -> float:
+    """Return ``time.monotonic()``, or the virtual time if this thread is running a simulation."""
+    clock = _virtual_clock.get()
+    return time.monotonic() if clock is None else clock()
+
+
+@contextmanager
+def virtual(clock: Callable[[], float]) -> Iterator[None]:
+    """Make :func:`monotonic` read ``clock`` in this thread."""
+    token = _virtual_clock.set(clock)
+    try:
+        yield
+    finally:
+        _virtual_clock.reset(token)
