@@ -119,13 +119,12 @@ class ScaledRun(VirtualRun):
             message = replace(message, stamp=stamp)
         super().receive(learner, message, payload)
 
-    def _send(self, action: ms.Send) -> None:
-        message = action.message
+    def send(self, learner_ids: list[int], message: ms.Message, payload: Tensor | None = None) -> None:
         if isinstance(message, ms.Start):
-            self.began_at |= dict.fromkeys(action.learner_ids, self.now)
-        elif isinstance(message, ms.Publication) and not message.is_offer and self.state.fill(message)[0].base is None:
-            self.whole_downloads.update(action.learner_ids)
-        super()._send(action)
+            self.began_at |= dict.fromkeys(learner_ids, self.now)
+        elif isinstance(message, ms.Publication) and not message.is_offer and message.base is None:
+            self.whole_downloads.update(learner_ids)
+        super().send(learner_ids, message, payload)
 
     def _count(self, kind: str, **fields: Any) -> None:
         if kind == "round":

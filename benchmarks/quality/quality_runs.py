@@ -96,16 +96,11 @@ class MeteredRun(VirtualRun):
 
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         self._count(message, payload, 1)
-        if isinstance(message, ms.Supplied):
-            self.payload_bytes += 4 * self.run_spec.layout.num_parameters
         super().receive(learner, message, payload)
 
-    def _send(self, action: ms.Send) -> None:
-        message, payload = action.message, None
-        if isinstance(message, ms.Publication):
-            message, payload = self.state.fill(message)
-        self._count(message, payload, len(action.learner_ids))
-        super()._send(action)
+    def send(self, learner_ids: list[int], message: ms.Message, payload: Tensor | None = None) -> None:
+        self._count(message, payload, len(learner_ids))
+        super().send(learner_ids, message, payload)
 
     def _count(self, message: ms.Message, payload: Tensor | None, num_copies: int) -> None:
         self.message_bytes += num_copies * len(json.dumps(to_wire(message)))

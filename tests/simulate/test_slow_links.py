@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
-from hf_diloco.simulate import virtual_run
+from hf_diloco.simulate import virtual_learner
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 pytestmark = pytest.mark.fast
@@ -146,12 +146,12 @@ def test_delays_of_a_busy_host_are_not_a_slow_link():
 
 def test_run_adapts_to_the_link_of_the_syncer(monkeypatch):
     """Each learner alone could send int4 every 24 steps, but all four share one link."""
-    shared, channel = {}, virtual_run._Channel
+    shared, channel = {}, virtual_learner.Channel
 
     def shared_channel(generator, *, is_upload):
         return shared.setdefault(is_upload, channel(generator, is_upload=is_upload))
 
-    monkeypatch.setattr(virtual_run, "_Channel", shared_channel)
+    monkeypatch.setattr(virtual_learner, "Channel", shared_channel)
     run = Run([60] * 4, 400).finish()
     steady = [merge for merge in run.merges if 200 < merge["merged_at"] < 400]
     assert {(len(merge["participants"]), merge["formats"][0]) for merge in steady} == {(4, "int2")}

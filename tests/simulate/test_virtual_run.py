@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
+from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 pytestmark = pytest.mark.fast
@@ -179,3 +180,46 @@ def test_updates_do_not_pile_up_on_a_slow_uplink():
     virtual.run()
     assert virtual.participants[2] >= 5
     assert virtual.now < 300 + 4 * 30  # the final merges wait for the queue
+
+
+class Reading(Counting):
+    """A model that records the examples and the schedule of each step."""
+
+    positions = schedule = None
+
+    def __init__(self):
+        super().__init__()
+        self.examples, self.schedule_steps, self.decay_factors = [], [], []
+
+    def begin_step(self, global_step):
+        self.examples += self.positions
+        self.schedule_steps.append(global_step)
+        self.decay_factors.append(self.schedule.decay_factor)
+
+
+def test_epoch_is_trained_once_on_the_shared_schedule_despite_a_preemption():
+    first, second = Reading(), Reading()
+    data = DataSpec("rows", "random", epoch_size=300, step_size=2, num_epochs=1)
+    virtual = VirtualRun(SyncerConfig(), [first, second], [Speed()] * 2, data=data, start_seconds=[0, 10])
+    virtual.at(40, lambda: virtual.preempt(1, notice_seconds=5, away_seconds=10))
+    virtual.run()
+    assert sorted(first.examples + second.examples) == list(range(300))
+    assert virtual.syncer.ledger.tokens_merged == 1500
+    assert first.schedule_steps[-1] >= 140
+    assert first.decay_factors[5] == 1 > first.decay_factors[30]
+    assert len(virtual.processes) == 3
+    assert virtual.saved_at < 100
+
+
+def test_run_by_tokens_meets_its_budget():
+    virtual = VirtualRun(SyncerConfig(total_tokens=800), [Counting(), Counting()], [Speed()] * 2)
+    virtual.run()
+    assert virtual.syncer.ledger.tokens_merged == pytest.approx(800, abs=20)
+
+
+@pytest.mark.parametrize(("uploads_base", "seconds"), [(False, 0), (True, 32)])
+def test_initial_upload_takes_the_time_of_the_link(uploads_base, seconds):
+    speeds = [Speed(upload_bytes_per_second=1)]
+    virtual = VirtualRun(SyncerConfig(total_steps=2), [Counting()], speeds, uploads_base=uploads_base)
+    virtual.run()
+    assert virtual.processes[0].milestones.first_step_at == pytest.approx(seconds, abs=1)

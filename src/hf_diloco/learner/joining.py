@@ -214,11 +214,7 @@ def supply(
     logger.info("[learner %d] sending the initial parameters", learner_id)
     upload = Upload(learner_id, exchange, interrupted)
     for index, fragment in enumerate(exchange.fragments):
-        values = parameters.read(fragment).result()
-        if (halves := as_exact_bf16(values)) is None:
-            upload.send(ms.SupplyFragment(fragment_index=index), values.view(torch.uint8))
-        else:
-            upload.send(ms.SupplyFragment(fragment_index=index, wire_format="bf16"), halves)
+        upload.send(*fragment_upload(index, parameters.read(fragment).result()))
         if ranks is not None:
             ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
     running = parameters.running()
@@ -228,6 +224,13 @@ def supply(
         _send_tensor(upload, kind, name, tensor, halves)
     send_files(upload, files)
     upload.send(ms.Supplied(global_step=global_step), _EMPTY)
+
+
+def fragment_upload(index: int, values: Tensor) -> tuple[ms.SupplyFragment, Tensor]:
+    """Return the message and the payload that upload the initial values of a fragment."""
+    if (halves := as_exact_bf16(values)) is None:
+        return ms.SupplyFragment(fragment_index=index), values.view(torch.uint8)
+    return ms.SupplyFragment(fragment_index=index, wire_format="bf16"), halves
 
 
 def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:

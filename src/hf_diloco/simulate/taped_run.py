@@ -70,6 +70,8 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
         raise ConfigError(
             "--tape does not support scavenged learners, slowdowns or limited bandwidth. Remove those options."
         )
+    if config.total_tokens is not None or config.lr_scale != 1:
+        raise ConfigError("A simulation takes its length from --total-steps. Omit --total-tokens and --lr-scale.")
     total_steps = config.total_steps or 0
     tape = Tape(path)
     models = [TokenCounter(config.num_fragments) for _ in range(cluster.num_learners)]

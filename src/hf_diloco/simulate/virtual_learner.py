@@ -1,0 +1,350 @@
+"""A learner in virtual time: the real ``Exchange`` and data client, driven by events instead of a training loop."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol, cast
+
+import torch
+from torch import Tensor
+
+from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.spans import Spans, positions_of
+from hf_diloco.data.leases.cursor import DataCursor
+from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.learner.agreement import Control
+from hf_diloco.learner.drain import Drain
+from hf_diloco.learner.exchange import Exchange
+from hf_diloco.learner.joining import fragment_upload
+from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
+from hf_diloco.model.snapshots import Snapshot
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.life_cycle import OVER
+from hf_diloco.protocol.learner.state import Operation, OperationKind
+from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.simulate.virtual_network import Agenda, Channel, Speed
+
+_EMPTY = torch.empty(0, dtype=torch.uint8)
+_PREEMPTED = "preempted"
+
+
+class Model(Protocol):
+    """Interface for a simulated learner's model. Fragments are flat fp32 vectors.
+
+    Three attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
+    set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
+    ``positions`` to the list of the step's examples, if the run distributes data.
+    """
+
+    shapes: dict[str, tuple[int, ...]]  # of the trainable tensors
+
+    def begin_step(self, global_step: int) -> None:
+        """Begin an inner step, given the step of its scheduler. The model is not modified until :meth:`end_step`."""
+
+    def end_step(self) -> int:
+        """Finish the inner step and return the number of tokens that it processed."""
+
+    def read(self, fragment: Fragment) -> Tensor:
+        """Return a copy of the fragment's values."""
+
+    def add_(self, fragment: Fragment, correction: Tensor) -> None:
+        """Add a correction to the fragment."""
+
+    def write_(self, fragment: Fragment, value: Tensor) -> None:
+        """Overwrite the fragment."""
+
+    def forget(self) -> None:
+        """Simulate a crash by discarding the optimizer state and the current step."""
+
+
+@dataclass
+class Milestones:
+    """When a learner process reached each stage of its life, in virtual seconds."""
+
+    started_at: float
+    first_step_at: float | None = None
+    last_step_at: float | None = None  # when that step ended
+    exited_at: float | None = None
+
+
+@dataclass(eq=False)
+class _Connection:
+    upload: Channel
+    download: Channel
+    num_queued_bytes: int = 0  # of uploads
+
+
+class _InlineExchange(Exchange):
+    """An exchange whose background work is done by its caller."""
+
+    def handle(self, event: LinkEvent, now: float) -> None:
+        self._on_event(event, now)
+        self.work()
+
+    def work(self) -> None:
+        while not self._work.empty() and (item := self._work.get()):
+            item()
+
+
+class VirtualLearner:
+    """One process of a single-rank learner. It is also the link of its own exchange.
+
+    ``deliver`` is called with each of its messages when that reaches the syncer. The initial parameters take no time
+    unless ``uploads_base`` is set.
+    """
+
+    def __init__(
+        self,
+        agenda: Agenda,
+        learner_id: int,
+        hello: ms.Hello,
+        model: Model,
+        speed: Speed,
+        *,
+        deliver: Callable[[VirtualLearner, ms.Message, Tensor | None], None],
+        seed: int,
+        uploads_base: bool,
+    ) -> None:
+        self.learner_id = learner_id
+        self.hello = hello
+        self.model = model
+        self.speed = speed
+        self.link: _Connection | None = None  # messages in flight are lost with it
+        self.paused_seconds = 0.0  # added to the current step
+        self.milestones = Milestones(agenda.now)
+        self._agenda = agenda
+        self._deliver = deliver
+        self._uploads_base = uploads_base
+        self._step_jitter = random.Random(f"steps {seed} {hello.incarnation}")
+        self._link_jitter = random.Random(f"link {seed} {hello.incarnation}")
+        self._exchange = _InlineExchange(learner_id, cast(LearnerLink, self), hello, Clock())
+        self.progress = self._exchange.progress
+        self._schedule: Schedule | None = None  # set by the first `Welcome`
+        self._batch: Spans = ()
+        self._waits: Callable[[], None] | None = self._wait_for_start  # None during a step
+        self._poll_at = 0.0
+        self._drain: Drain | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the process is running."""
+        return self.milestones.exited_at is None
+
+    @property
+    def tokens(self) -> int:
+        """The number of tokens that this learner process has trained on."""
+        return self.progress.counters.tokens
+
+    def exit(self) -> None:
+        """End the process. The messages that it has sent still arrive unless it is disconnected."""
+        if self.is_alive:
+            self.milestones.exited_at = self._agenda.now
+
+    def preempt(self) -> None:
+        """Stop after the current step, and exit once all steps are merged."""
+        self._drain = Drain(self.learner_id, self._exchange, _PREEMPTED, preempted=True)
+        if self._waits is not None:
+            self._wait(self._wait_for_merges)
+
+    # The link
+
+    def connect(self) -> None:
+        """Connect to the syncer."""
+        jitter = self._link_jitter
+        self.link = _Connection(Channel(jitter, is_upload=True), Channel(jitter, is_upload=False))
+        self._handle(LinkUp(self.learner_id))
+
+    def disconnect(self) -> None:
+        """Drop the connection to the syncer."""
+        self.link = None
+        self._handle(LinkDown(self.learner_id, "cut off"))
+
+    def download(self, message: ms.Message, payload: Tensor | None) -> None:
+        """Deliver a message from the syncer to this learner after the simulated transfer."""
+        if (link := self.link) is not None:
+            event = Received(self.learner_id, message, payload)
+            arrives_at = link.download.arrival_time(self._agenda.now, payload, self.speed)
+            self._agenda.at(arrives_at, lambda: self._handle(event) if self.link is link else None)
+
+    def send(self, message: ms.Message, payload: Tensor | None = None) -> None:
+        """Deliver a message to the syncer after the simulated transfer."""
+        if (link := self.link) is None:
+            return
+        is_free = isinstance(message, ms.SupplyFragment | ms.Supplied) and not self._uploads_base
+        num_bytes = 0 if payload is None else payload.nbytes
+        link.num_queued_bytes += num_bytes
+
+        def arrive() -> None:
+            link.num_queued_bytes -= num_bytes
+            if self.link is link:
+                self._deliver(self, message, payload)
+
+        self._agenda.at(link.upload.arrival_time(self._agenda.now, None if is_free else payload, self.speed), arrive)
+
+    def queued_bytes(self) -> int:
+        """Return the size of the uploads that have not arrived."""
+        return 0 if self.link is None else self.link.num_queued_bytes
+
+    def _handle(self, event: LinkEvent) -> None:
+        if not self.is_alive:
+            return
+        self._exchange.handle(event, self._agenda.now)
+        if isinstance(self._exchange.fatal, LearnerRefusedError):
+            self.exit()
+        self._wake()
+
+    # The waits of `Leader`
+
+    def _wait(self, check: Callable[[], None]) -> None:
+        self._waits = check
+        self._wake()
+
+    def _wake(self) -> None:
+        if self.is_alive and self._waits is not None:
+            while self.progress.has_work:
+                self._boundary(steps=0, tokens=0)
+            self._waits()
+
+    def _wait_for_start(self) -> None:
+        welcome = self.progress.welcome
+        if welcome is None or not self.progress.has_begun:
+            return
+        if self.hello.data is not None and welcome.data is not None:
+            self._exchange.distribute(DataCursor(self.learner_id, self.hello.data, welcome.data))
+        self._exchange.begin()
+        self._continue()
+
+    def _wait_for_data(self) -> None:
+        data = self._exchange.data
+        assert data is not None
+        if self._is_over or data.cursor.has_data(is_linked=self.progress.link.is_up):
+            self._exchange.begin()
+            self._continue()
+        elif self._agenda.now >= self._poll_at:
+            data.poll()
+            self._poll_at = self._agenda.now + self.speed.step_seconds / 2
+            self._agenda.at(self._poll_at, self._wake)
+
+    def _wait_for_release(self) -> None:
+        if self.progress.has_final_values:
+            self._restore()
+            self._leave(ms.Goodbye(reason="the run is over"))
+            return
+        for report in self._exchange.final_messages():
+            self._exchange.send(report)
+
+    def _wait_for_merges(self) -> None:
+        assert self._drain is not None
+        if self._drain.poll(math.inf, math.inf) is Control.DONE:
+            self._leave(ms.Goodbye(reason=_PREEMPTED, for_good=False, preempted=True))
+
+    def _leave(self, goodbye: ms.Goodbye) -> None:
+        self._exchange.send(self.progress.report())
+        self._exchange.send(goodbye, _EMPTY)
+        self.exit()
+
+    # Steps
+
+    @property
+    def _is_over(self) -> bool:
+        progress, data, schedule = self.progress, self._exchange.data, self._schedule
+        assert schedule is not None
+        if progress.stage in OVER or (data is not None and data.cursor.is_complete):
+            return True
+        has_tokens_left = schedule.progress + schedule.progress_per_step / 2 < 1
+        return progress.clock.global_step >= progress.clock.total_steps or not has_tokens_left
+
+    def _continue(self) -> None:
+        data = self._exchange.data
+        global_step = self.progress.clock.global_step
+        if self._drain is not None:
+            self._wait(self._wait_for_merges)
+        elif self._is_over:
+            self._wait(self._wait_for_release)
+        elif data is None:
+            self._begin_step(global_step)
+        elif (allotment := data.allot(data.cursor.spec.step_size, 0, 0)).spans:
+            self._batch = allotment.spans
+            self._tell_model("positions", list(positions_of(self._batch)))
+            self._begin_step(allotment.schedule_step if data.cursor.plan.spec.num_epochs else global_step)
+        else:
+            if self.progress.has_trained:
+                self._exchange.send(self.progress.report())
+            self._wait(self._wait_for_data)
+
+    def _tell_model(self, name: str, value: object) -> None:
+        if hasattr(self.model, name):
+            setattr(self.model, name, value)
+
+    def _begin_step(self, schedule_step: int) -> None:
+        self._waits = None
+        if self.milestones.first_step_at is None:
+            self.milestones.first_step_at = self._agenda.now
+        self._tell_model("schedule", self._schedule)
+        self.model.begin_step(schedule_step)
+        self._agenda.after(self.speed.vary(self.speed.step_seconds, self._step_jitter), self._end_step)
+
+    def _end_step(self) -> None:
+        if not self.is_alive:
+            return
+        if self.paused_seconds:
+            self._agenda.after(self.paused_seconds, self._end_step)
+            self.paused_seconds = 0.0
+            return
+        tokens = self.model.end_step()
+        self.milestones.last_step_at = self._agenda.now
+        if self._exchange.data is not None:
+            self._exchange.data.read(self._batch)
+        self._exchange.step(getattr(self.model, "loss", None))
+        self._boundary(steps=1, tokens=tokens)
+        self._continue()
+
+    def _boundary(self, *, steps: int, tokens: int) -> None:
+        exchange = self._exchange
+        planned = exchange.plan(1 << 30)
+        replacement = None
+        if self._schedule is not None:
+            self._schedule = self._schedule.after(steps)
+            replacement = exchange.plan_schedule(self._schedule, steps)
+        exchange.complete_boundary(steps, tokens, [(one, self._execute(one)) for one in planned])
+        if replacement is not None:
+            self._schedule = replacement
+            self.progress.clock.advance_to(int(replacement.min_global_step))
+            exchange.record_schedule(replacement)
+        exchange.work()
+
+    def _execute(self, operation: Operation) -> Snapshot | None:
+        welcome = self.progress.welcome
+        assert welcome is not None
+        fragment = self._exchange.fragments[operation.fragment_index]
+        match operation.kind:
+            case OperationKind.WELCOME:
+                self.progress.clock.total_steps = welcome.total_steps
+                self._schedule = self._schedule or Schedule(decay_factor=welcome.weight_decay_factor)
+            case OperationKind.SUPPLY:
+                for one in self._exchange.fragments:
+                    self._exchange.send(*fragment_upload(one.index, self.model.read(one)))
+                self._exchange.send(ms.Supplied(), _EMPTY)
+            case OperationKind.CUT:
+                values = self.model.read(fragment)
+                return Snapshot(lambda: values)
+            case OperationKind.ADD:
+                self.model.add_(fragment, operation.payload)
+            case OperationKind.MIX:
+                self.model.write_(fragment, operation.payload.lerp(self.model.read(fragment), welcome.local_mix))
+            case OperationKind.WRITE:
+                self.model.write_(fragment, operation.payload)
+            case OperationKind.START_OVER:
+                self._restore()
+            case OperationKind.EVALUATE:
+                self._exchange.send(ms.Evaluated(outer_step=self.progress.clock.global_step, loss=None, score=None))
+        self.progress.clock.advance_to(operation.outer_step)
+        return None
+
+    def _restore(self) -> None:
+        for fragment, local in zip(self._exchange.fragments, self.progress.fragments, strict=True):
+            self.model.write_(fragment, local.anchor)
