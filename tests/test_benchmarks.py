@@ -70,3 +70,8 @@ def test_faulty_learner_benchmark_runs(tmp_path):
     output = run_benchmark("faulty_learner.py --seeds 1 --steps 16 --fragments 2", tmp_path, may_miss_target=True)
     assert figures(output, "^30x rate from the start: .* # exclusions; healthy") == [1]
     assert figures(output, "^equal learners: loss #, # updates merged")[1] > 50
+
+
+def test_virtual_door_to_door_benchmark_runs(tmp_path):
+    output = run_benchmark("door_to_door_virtual.py cloud", tmp_path)
+    assert 1.5 < figures(output, "The speedup is #,")[0] < 2
