@@ -220,10 +220,10 @@ def test_eviction_and_mirror_are_shown():
 
 def test_rows_show_host_rate_link_and_merged_share_in_80_columns():
     learner = STATUS["learners"][0] | {"host": "gpu-7.example.org", "learning_rate": 3e-4, "tokens_merged": 60}
-    learner |= {"wire_format": "int4", "sync_every": 48, "needed_bytes_per_second": 2.5e6}
+    learner |= {"wire_format": "int4", "sync_every": 48, "needed_bytes_per_second": 5, "download_bytes_per_second": 2}
     *_, row, remark = rendered({**STATUS, "learners": [learner]}, 80).splitlines()
     assert row.split() == ["0", "gpu-7", "training", "1,200", "1,234", "3%", "int4/48", "3.0e-04", "2.5000"]
-    assert remark == "learner 0: its link is too slow to help: it must download 2.5 MB/s"
+    assert remark == "learner 0: its link is too slow to help: it must be 2.5 times as fast"
 
     learner |= {"host": "training-pool-worker-17, pid 7", "state": "absent", "global_step": 120_000}
     row = rendered({**STATUS, "learners": [learner]}, 80).splitlines()[-1]

@@ -32,9 +32,9 @@ def test_wrapped_line_is_printed_whole_if_a_part_of_it_changes(monkeypatch):
     ("rate", "others", "sends", "remedy"),
     [
         (1e6, None, "bf16 every 24", ""),
-        (1e4, None, "int2 every 35", ""),
-        (1e3, None, "int2 every", "Use a link that downloads 11.9 kB/s."),
-        (1e3, 1e3, "int2 every 352", ""),
+        (1e4, None, "int2 every 48", ""),
+        (1e3, None, "int2 every", "Use a link that is 1.6 times as fast."),
+        (1e3, 1e3, "int2 every 312", ""),
     ],
 )
 def test_doctor_applies_the_policy_of_the_run(rate, others, sends, remedy):

@@ -10,7 +10,7 @@ from rounds_learner import make_hello
 from hf_diloco.core.settings import SyncerConfig, config_from_stored
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.link_meter import LinkMeter, stamped
-from hf_diloco.protocol.syncer.link_policy import LinkSteps, Role, plan_links
+from hf_diloco.protocol.syncer.link_policy import LinkSteps, plan_links
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 
 pytestmark = pytest.mark.fast
@@ -59,11 +59,10 @@ def test_precision_is_given_up_before_freshness(upload, expected):
 def test_each_learner_gets_what_its_link_allows():
     plan = plan_links(SyncerConfig(), links(1, 1, 260, 5000))
     assert [*plan.uploads.values()][1:] == [
-        ("bf16", 24, Role.AWAITED),
-        ("int2", 48, Role.OCCASIONAL),
-        ("int2", 792, Role.TOO_SLOW),
+        ("bf16", 24, True, None),
+        ("int2", 48, False, None),
+        ("int2", 792, False, pytest.approx(4.07, abs=0.01)),
     ]
-    assert (plan.download_format, plan.interval) == ("int4", 24)
 
 
 @pytest.mark.parametrize(
@@ -80,15 +79,17 @@ def test_fixed_format_is_kept(config):
     assert {plan.download_format, *(one.wire_format for one in plan.uploads.values())} == {config.wire_format}
 
 
-@pytest.mark.parametrize(
-    ("num_fast", "num_slow", "expected"),
-    [(2, 2, (Role.OCCASIONAL, "int2", 35)), (3, 1, (Role.TOO_SLOW, "bf16", 24)), (8, 2, (Role.TOO_SLOW, "bf16", 24))],
-)
-def test_small_minority_does_not_slow_down_the_merges(num_fast, num_slow, expected):
+@pytest.mark.parametrize(("num_fast", "num_slow"), [(2, 2), (3, 1), (2, 8)])
+def test_slow_links_do_not_change_the_merges_of_the_others(num_fast, num_slow):
     plan = plan_links(SyncerConfig(), links(*[1000] * num_slow, *[1] * num_fast))
-    assert (plan.uploads[0].role, plan.download_format, round(plan.interval)) == expected
-    improved = links(*[4.99 * plan.max_download_steps] * num_slow, *[1] * num_fast)
-    assert plan_links(SyncerConfig(), improved, plan).uploads[0].role is Role.OCCASIONAL
+    assert (plan.download_format, plan.interval, plan.uploads[0].is_awaited) == ("bf16", 24, False)
+
+
+@pytest.mark.parametrize(("share", "can_help"), [(0.99, False), (1.01, True)])
+def test_link_can_help_after_the_speedup_that_the_plan_names(share, can_help):
+    speedup = plan_links(SyncerConfig(), links(5000, 1, 1)).uploads[0].needed_speedup
+    improved = plan_links(SyncerConfig(), links(5000 / (share * speedup), 1, 1))
+    assert (improved.uploads[0].needed_speedup is None) == can_help
 
 
 def test_lone_learner_keeps_its_precision():

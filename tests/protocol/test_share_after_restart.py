@@ -25,7 +25,7 @@ def test_restarted_syncer_counts_the_steps_of_learners_that_have_left(num_left, 
         if learner_id > 0:
             members[learner_id].transition(Event.LEAVES)
     update = SimpleNamespace(fragment_index=0, diverged_at=10, steps=60, tokens=120)
-    assert WorkShares(config, members, [Version(1, 30)]).of_merge({0: update}, 0.0, {})[-1] == share
+    assert WorkShares(config, members, [Version(1, 30)]).of_merge({0: update})[-1] == share
 
 
 def test_late_acknowledgement_does_not_hide_the_merges_that_a_learner_lacks():

@@ -132,7 +132,8 @@ def test_choices_do_not_depend_on_the_unit_of_time():
 
 def test_last_download_is_precise():
     merges = Run([260, 260], 100).finish().merges
-    assert [merge["formats"][1] for merge in merges[-4:]] == ["int4", "int8", "int8", "int8"]
+    assert {merge["formats"][1] for merge in merges if merge["merged_at"] < 100} == {"int4"}
+    assert [merge["formats"][1] for merge in merges[-NUM_FRAGMENTS:]] == ["int8"] * NUM_FRAGMENTS
 
 
 def test_fast_links_give_the_same_model_as_bf16():

@@ -15,7 +15,6 @@ from simulate import test_replay
 
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.shards import fragments_of, owner_of
-from hf_diloco.protocol.syncer import open_rounds
 from hf_diloco.protocol.syncer.link_policy import LinkSteps
 from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.storage import events
@@ -78,19 +77,19 @@ def test_single_shard_merges_replay_on_four_shards(tmp_path, monkeypatch):
         owner = owners[owner_of(merge.fragment_index, 4)]
         for one in merge.participants:
             ticket = owner.receive(*received[one.update_id]).ticket
-            owner.handle(sm.unpack(sm.pack(sm.AddUpdate(ticket, one.weight, stale_anchor=False, round=merge.round))))
+            command = sm.AddUpdate(ticket, one.weight, False, merge.round, one.diverged_at)
+            owner.handle(sm.unpack(sm.pack(command)))
         updates = {one.learner_id: one.update_id for one in merge.participants}
         owner.handle(sm.Merge(merge.round, merge.fragment_index, merge.version, updates, merge.shares, merge.formats))
         assert [report.digest for report in owner.poll()] == [merge.digest]
 
 
 @pytest.mark.parametrize("syncer_shards", [1, 2])
-def test_tape_with_changing_formats_and_late_updates_replays(tmp_path, monkeypatch, syncer_shards):
+def test_tape_with_changing_formats_and_a_lagging_learner_replays(tmp_path, monkeypatch, syncer_shards):
     monkeypatch.setattr(test_replay, "STEPS", 100_000)
     links = [LinkSteps(), LinkSteps()]
     monkeypatch.setattr(Traffic, "_link_steps", lambda _, member: links[member.learner_id])
     world = ShardedWorld(tmp_path, syncer_shards=syncer_shards, expected_learners=2, num_fragments=2, sync_every=4)
-    monkeypatch.setattr(open_rounds, "stale_discount", lambda num_missed: 0.5 if num_missed else 1.0)
     enough = threading.Event()
     start_learners(world, steps=test_replay.STEPS, until=enough)
 
@@ -99,15 +98,15 @@ def test_tape_with_changing_formats_and_late_updates_replays(tmp_path, monkeypat
 
     world.await_merges()
     for links[1], formats in [
-        (LinkSteps(40, 8), ["int2", "int4"]),
-        (LinkSteps(1, 20), ["int8", "int2"]),
+        (LinkSteps(40, 8), ["int2", "bf16"]),
+        (LinkSteps(1, 20), ["int8", "bf16"]),
         (LinkSteps(8, 200), ["int4", "bf16"]),
     ]:
         wait_until(partial(has_merged, formats), f"merges in {formats}")
-    wait_until(
-        lambda: any(one["discount"] < 1 for line in world.tape("round") for one in line["participants"]), "a discount"
-    )
+    wait_until(lambda: sum(line["rounding"] == ["int2", True] for line in world.tape("applied")) >= 4, "lagging")
     enough.set()
     world.join()
+    assert world.tape("round")[-1]["participants"] == []
+    assert torch.equal(parameters(world.models[0]), parameters(world.models[1]))
     found = test_replay.replay(read_tape(world.directory.tape))[0].state.tensors()
     assert all(torch.equal(found[name], value) for name, value in world.syncer.model()[0].items())

@@ -44,15 +44,6 @@ def update_weight(tokens: int, steps: int, *, is_diverged: bool) -> float:
     return float(tokens) if is_diverged else steps * math.sqrt(tokens / steps)
 
 
-def stale_discount(num_missed: int) -> float:
-    """Return the factor of the weight of an update during which its learner could not follow ``num_missed`` merges.
-
-    It repeats what the others have learned meanwhile, and both its weight and its length grow with that time. After
-    this discount, it moves the model no further than an ordinary update.
-    """
-    return 1 / max(num_missed, 1) ** 2
-
-
 def share_of_step(increments: Mapping[int, Work], rates: Mapping[int, float]) -> float:
     """Return the part of an outer step that these updates have earned, given every working learner's token rate.
 

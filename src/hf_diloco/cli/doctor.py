@@ -33,7 +33,7 @@ from hf_diloco.links.port.route import (
 from hf_diloco.links.port.speed_test import measure
 from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import SMALLER_FORMAT_REMEDY
-from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, LinkSteps, Role, plan_links
+from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, LinkSteps, plan_links
 from hf_diloco.storage.status_file import Status, as_status
 
 _TIMEOUT_SECONDS = 10.0
@@ -205,10 +205,9 @@ def _bandwidth(status: Status, up: float, down: float) -> Finding:
     plan = plan_links(config, dict(enumerate(links)))
     own = plan.uploads[0]
     found += f"; a learner here would send {own.wire_format} every {own.interval:,.0f} steps"
-    if own.role is not Role.TOO_SLOW:
+    if own.needed_speedup is None:
         return "bandwidth", found, ""
-    needed = decimal(int(model_per_step / plan.max_download_steps))
-    remedy = f"That is too slow to help this run. Use a link that downloads {needed}/s"
+    remedy = f"That is too slow to help this run. Use a link that is {own.needed_speedup:.1f} times as fast"
     if not config.is_automatic("wire_format") and config.wire_format != SMALLEST_FORMAT:
         remedy += f", or {SMALLER_FORMAT_REMEDY}"
     return "bandwidth", found, f"{remedy}."

@@ -23,6 +23,7 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.arithmetic import exact_denormals
 from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
+from hf_diloco.algorithm.grid import decode_exactly
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.data.leases.cursor import DataCursor, SavedRecords
@@ -75,11 +76,14 @@ def decoded(
     correction = to_apply if carries else None
     merged = arrival.merged
     own = Encoded(merged.payload, merged.update.wire_format, num_values) if merged else None
-    if message.base is not None and payload.numel() == encoded_size(num_values, message.wire_format):
+    is_on_grid = message.wire_format == ms.EXACT_FORMAT
+    if message.is_difference and not is_on_grid and payload.numel() == encoded_size(num_values, message.wire_format):
         difference = Encoded(payload, message.wire_format, num_values)
         found = arithmetic_for("learner", num_values).advance(anchor, difference, own, value, correction)
     else:
-        if message.base is None:
+        if is_on_grid:
+            decode_exactly(payload, anchor, value)
+        elif not message.is_difference:
             for _ in decoded_slabs(payload, message.wire_format, num_values, out=value):
                 pass
         else:
@@ -385,13 +389,13 @@ class Exchange:
             if payload is None:
                 raise MessageError(f"The syncer sent fragment {action.publication.fragment_index} without a payload.")
             self._bytes_received += payload.numel()
-            self._arrive(action, *self._decode(action, payload))
+            self._advance(partial(self.progress.decoded, action, *self._decode(action, payload)))
         elif action is not None:
             self._perform(action)
 
-    def _arrive(self, arrival: Arrival, value: Tensor | None, correction: Tensor | None = None) -> None:
+    def _advance(self, change: Callable[[], Action | None]) -> None:
         with self._changed:
-            action = self.progress.decoded(arrival, value, correction)
+            action = change()
             self._notify()
         if action is not None:
             self._perform(action)
@@ -433,11 +437,11 @@ class Exchange:
 
     def _compare(self, offer: Arrival) -> None:
         """Compare the local fragment with the digest from the syncer, and skip the download if they match."""
-        value = offer.live.result()
+        live = offer.live.result()
         offer.live = None
-        is_equal = digest(value) == offer.publication.digest
         # The anchor is a copy, because PyTorch never returns pinned memory to the system.
-        self._arrive(offer, self._buffers.allocate(len(value)).copy_(value) if is_equal else None)
+        value = self._buffers.allocate(len(live)).copy_(live)
+        self._advance(partial(self.progress.compared, offer, value, digest(value)))
 
     def _encode(self, cut: PendingUpdate) -> None:
         assert cut.update is not None

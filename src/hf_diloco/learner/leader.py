@@ -11,6 +11,7 @@ import time
 import uuid
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -472,7 +473,7 @@ class Leader(Rank):
             if is_uploading:
                 # This copy overtakes a long upload, during which the syncer would take the learner for idle and end the
                 # run without it. The final merges then wait for updates that are queued after the statistics.
-                exchange.send(report)
+                exchange.send(replace(progress.report(), is_ahead=True))
         self._final_wait.waiting_for("the final merges" if progress.link.is_up else "a new connection to the syncer")
         away_seconds = self._seconds_without_syncer()
         if away_seconds > self._plugin.lost_timeout_seconds:

@@ -17,6 +17,7 @@ from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
+EXACT_FORMAT = "exact"  # of a lagging learner's last download; see algorithm/grid.py
 
 
 class Version(NamedTuple):
@@ -49,6 +50,29 @@ class Formats(NamedTuple):
 
     upload: str  # the least precise among its updates
     download: str
+
+
+class Rounding(NamedTuple):
+    """How a lagging learner's copy of a version was made. See :mod:`hf_diloco.protocol.syncer.downloads`."""
+
+    wire_format: str
+    is_difference: bool  # The difference from its previous copy was rounded, and not the value itself.
+
+
+class CatchUp(NamedTuple):
+    """Tells a shard to make a download for one learner, from the copy that this learner holds."""
+
+    learner_id: int
+    wire_format: str  # With `EXACT_FORMAT`, the learner receives the exact value.
+    is_rounded: bool = False  # Its copy only approximates `Publication.base`.
+    digest: str = ""  # A learner without a version has reported this digest of its model.
+
+
+class KeptCopies(NamedTuple):
+    """Names the learners whose copies of a fragment a shard needs after a merge."""
+
+    new: tuple[int, ...] = ()  # These hold the version that the merge replaces.
+    old: tuple[int, ...] = ()  # These hold a copy that was stored earlier.
 
 
 class Stamp(NamedTuple):
@@ -93,6 +117,8 @@ class Hello:
     resumed_at: int = 0  # the global step of its checkpoint
     run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
     kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
+    roundings: tuple[Rounding | None, ...] = ()  # Each fragment has the `Applied.rounding` of its version.
+    download_seconds_per_byte: float | None = None  # The learner measured this on its previous connection.
     weights_digest: str = ""  # equal for learners that loaded the same weights; empty if unknown
     saved_work: SavedWork | None = None  # of its checkpoint, until it has received global parameters
     training: TrainingSpec | None = None  # None if the optimizer is unknown
@@ -174,6 +200,7 @@ class Progress(Stamped):
     paused_seconds: float = 0.0  # total time that the training thread has spent on synchronization
     tokens_accounted: int = 0  # tokens that the learner has seen merged or has discarded, averaged over fragments
     learning_rate: float | None = None  # of its latest step; the largest among the parameter groups
+    is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -208,6 +235,7 @@ class Applied(Stamped):
     digest: str  # computed by the learner from its copy
     at_step: int = 0  # inner steps completed by this process
     keeps_local: bool = False  # the learner has diverged, so only its anchor changed
+    rounding: Rounding | None = None  # The learner repeats that of the `Publication`.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -231,6 +259,7 @@ class NeedFull:
 
     fragment_index: int
     held: Version | None = None  # set if only the base was wrong, so that a difference from this version is enough
+    digest: str = ""  # After an offer, the learner can add a difference to the parameters with this digest.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -470,6 +499,13 @@ class Publication(Stamped):
     earlier_formats: tuple[str, ...] = ()  # of the differences before the last
     digest: str = ""  # of the value after applying
     keeps_local: bool | None = None  # a replay dictates `Applied.keeps_local`
+    catch_up: CatchUp | None = None  # This is set if the payload is made for one learner.
+    rounding: Rounding | None = None  # This is set if the payload only approximates the version.
+
+    @property
+    def is_difference(self) -> bool:
+        """Whether the payload is relative to what the learner holds."""
+        return self.rounding.is_difference if self.rounding else self.base is not None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -150,6 +150,7 @@ class AddUpdate(_Message, frozen=True):
     weight: float
     stale_anchor: bool
     round: RoundId | None = None  # if the update joins a later round than its own
+    diverged_at: int | None = None  # This replaces the update's own value.
 
 
 class DropUpdate(_Message, frozen=True):
@@ -173,6 +174,7 @@ class Merge(_Message, frozen=True):
     updates: dict[int, str]
     shares: ms.Shares | None = None
     formats: ms.Formats | None = None
+    copies: ms.KeptCopies | None = None  # This is `None` if no learner may lag in this run.
 
 
 class Merged(_Message, frozen=True):

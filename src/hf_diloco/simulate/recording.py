@@ -16,7 +16,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.data_records import Allotment, DataPlan
-from hf_diloco.protocol.messages import Formats, RoundId, Shares, Version
+from hf_diloco.protocol.messages import Formats, RoundId, Rounding, Shares, Version
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.simulate.spool import Spool, SpooledQueue
 from hf_diloco.storage import events
@@ -52,6 +52,7 @@ class Arrival(_Record, frozen=True):
     at_step: int
     is_confirmed: bool = True  # False if only a `join` event lists it
     keeps_local: bool = False
+    rounding: Rounding | None = None
 
 
 class Merge(_Record, frozen=True):
@@ -116,6 +117,7 @@ class Recording:
         self.processes: dict[int, list[LearnerProcess]] = {}  # per learner, oldest first
         self.timelines: list[SpooledQueue[Merge | Restart]] = []  # per fragment
         self.num_merges = 0
+        self.lagging: set[int] = set()  # the learners that held an approximation at some time
         self.restarts: list[Restart] = []
         self.ends = "the tape ends"  # why the recording stops
         self.is_complete = False  # it reaches the end of the run
@@ -230,12 +232,13 @@ class Recording:
             self._by_incarnation[process.incarnation] = process
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
+        roundings = dict(enumerate(event.roundings))
         for index, (incarnation, outer_step, at_step, *kept) in enumerate(event.held):
-            self._arrive(
-                event.learner_id,
-                index,
-                Arrival(Version(incarnation, outer_step), at_step, is_confirmed=False, keeps_local=bool(kept)),
+            version = Version(incarnation, outer_step)
+            arrival = Arrival(
+                version, at_step, is_confirmed=False, keeps_local=bool(kept), rounding=roundings.get(index)
             )
+            self._arrive(event.learner_id, index, arrival)
 
     def _on_data_join(self, number: int, event: events.DataJoin) -> None:
         process = self._by_incarnation[event.incarnation]
@@ -253,9 +256,8 @@ class Recording:
             process.begins_at = event.outer_step if process.begins_at is None else process.begins_at
 
     def _on_applied(self, number: int, event: events.Applied) -> None:
-        self._arrive(
-            event.learner_id, event.fragment_index, Arrival(event.version, event.at_step, keeps_local=event.keeps_local)
-        )
+        arrival = Arrival(event.version, event.at_step, keeps_local=event.keeps_local, rounding=event.rounding)
+        self._arrive(event.learner_id, event.fragment_index, arrival)
 
     def _on_reset(self, number: int, event: events.Reset) -> None:
         self.processes[event.learner_id][-1].resets.append(event.at_step)
@@ -273,6 +275,8 @@ class Recording:
         # A learner that reconnects while it applies a version lists that version with the previous one's step.
         process.operations[fragment_index].put((*arrival.version, 0), arrival)
         process.last_arrivals[fragment_index] = arrival
+        if arrival.rounding is not None:
+            self.lagging.add(learner_id)
 
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
+from hf_diloco.algorithm.codec import digest
 from hf_diloco.algorithm.weighting import token_weight, update_weight
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.settings import SyncerConfig
@@ -70,6 +71,7 @@ class _Learner:
     requested: set[int] = field(default_factory=set)  # fragments whose next operation was requested
     merged: dict[int, list[tuple[Version, str]]] = field(default_factory=dict)  # its latest updates, by fragment
     held: dict[int, Version] = field(default_factory=dict)  # by fragment
+    anchors: dict[int, Tensor] = field(default_factory=dict)  # by fragment, if it ever lags
     welcome: ms.Welcome | None = None  # with the settings that it uses now
 
 
@@ -98,6 +100,7 @@ class Replay:
         }
         self._num_pending: dict[tuple[int, Version], int] = {}  # learners that have yet to apply each of `_values`
         self._has_new_values = False
+        self._initial: dict[int, Tensor] = {}  # by fragment
         self._values: dict[tuple[int, Version], tuple[Tensor, str]] = {}
 
     @cached_property
@@ -206,6 +209,7 @@ class Replay:
                     f"The initial parameters of fragment {index} ({names}, ...) differ from the tape (line {line}). "
                     "Use the same model and seed."
                 )
+            self._initial[index] = self.state.published[index].clone()
             self._retain(index)
             self._merge(index)
 
@@ -233,6 +237,8 @@ class Replay:
         arrival = learner.recorded.operations[index].first
         if isinstance(arrival, Arrival) and arrival.version == message.version:
             self._complete(learner, index)
+            if learner.learner_id in self._recording.lagging:
+                learner.anchors[index], _ = self._received_value(learner, index, arrival)
             learner.held[index] = arrival.version
             merged = learner.merged.get(index, [])
             while len(merged) > 1 and merged[1][0] <= arrival.version:
@@ -251,6 +257,8 @@ class Replay:
         while (event := events.first) is not None:
             if isinstance(event, Restart):
                 self._restart(event)
+            elif not event.cuts:
+                self._round_final(event)
             elif all((cut.round, cut.learner_id) in self._received for cut in event.cuts):
                 self._execute(event)
             else:
@@ -277,6 +285,14 @@ class Replay:
         self._executor.merge(merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats)
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")
+        self._on_merge()
+
+    def _round_final(self, merge: Merge) -> None:
+        index = merge.fragment_index
+        is_unchanged = merge.digest == self.state.digests[index]  # the syncer had lost the initial parameters
+        self.state.round_final(index, merge.version, None if is_unchanged else self._initial[index])
+        if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
+            raise DiLoCoError(f"The replay diverged at {merge}: the final parameters are rounded differently.")
         self._on_merge()
 
     def _restart(self, restart: Restart) -> None:
@@ -359,14 +375,23 @@ class Replay:
             self._send(learner, ms.Ask(round=operation.round, fragment_index=index, wire_format=operation.wire_format))
         elif (index, operation.version) in self._values:
             learner.requested.add(index)
-            value, digest = self._values[index, operation.version]
+            value, value_digest = self._received_value(learner, index, operation)
             merged = [update_id for version, update_id in learner.merged.get(index, ()) if version <= operation.version]
             publication = ms.Publication(
                 fragment_index=index, version=operation.version, base=None, closed_round=None, wire_format="fp32",
-                digest=digest, merged_updates=tuple((learner.learner_id, update_id) for update_id in merged[-1:]),
-                keeps_local=operation.keeps_local,
+                merged_updates=tuple((learner.learner_id, update_id) for update_id in merged[-1:]),
+                digest=value_digest, keeps_local=operation.keeps_local,
             )  # fmt: skip
             self._send(learner, publication, value.view(torch.uint8))
+
+    def _received_value(self, learner: _Learner, index: int, arrival: Arrival) -> tuple[Tensor, str]:
+        """Return the parameters that the recorded learner decoded from a download, and their digest."""
+        value, value_digest = self._values[index, arrival.version]
+        if arrival.rounding is None:
+            return value, value_digest
+        held = learner.anchors.get(index, self._initial[index]) if arrival.rounding.is_difference else None
+        _, copy = self.state.approximate(value, held, arrival.rounding.wire_format)
+        return copy, digest(copy)
 
     def _adopt_settings(self, learner: _Learner, operation: Cut | Arrival) -> bool:
         """Give a learner the settings of the syncer that caused an operation. Return ``False`` if it is too early."""

@@ -67,6 +67,7 @@ class Join(Event, kw_only=True, tag="join"):
     tokens_lost: int = 0  # lost when its previous process exited
     held: list[list[int]] = field(default_factory=list)  # per fragment: version (two numbers) and inner step
     saved_tokens: dict[str, int] = field(default_factory=dict)  # the total in its checkpoint, by the saving process
+    roundings: tuple[ms.Rounding | None, ...] = ()  # see `messages.Hello`
 
     @property
     def continues_checkpoint(self) -> bool:
@@ -97,7 +98,7 @@ class Participant(Struct, kw_only=True):
     diverged_at: int | None = None  # see `messages.Update`
     learning_rate: float | None = None
     wire_format: str = ""  # empty before release 0.6.0, when it was always the run's setting
-    discount: float = 1.0  # included in `weight`; below 1 if the learner's link could not follow the merges
+    discount: float = 1.0  # included in `weight`; below 1 only in release 0.6.0
 
     @property
     def incarnation(self) -> str:
@@ -112,7 +113,7 @@ class Round(Event, kw_only=True, tag="round"):
     fragment_index: int
     version: Version
     digest: str
-    participants: list[Participant]  # in summation order
+    participants: list[Participant]  # in summation order; empty for the rounding of the final parameters
     num_asked: int = 0
     bytes_received: int = 0
     bytes_published: int = 0
@@ -136,6 +137,7 @@ class Applied(Event, kw_only=True, tag="applied"):
     digest: str = ""
     at_step: int = 0
     keeps_local: bool = False  # see `messages.Applied`
+    rounding: ms.Rounding | None = None  # likewise
 
     @classmethod
     def from_message(cls, learner_id: int, message: ms.Applied) -> Applied:
@@ -147,6 +149,7 @@ class Applied(Event, kw_only=True, tag="applied"):
             digest=digest,
             at_step=message.at_step,
             keeps_local=message.keeps_local,
+            rounding=message.rounding,
         )
 
 

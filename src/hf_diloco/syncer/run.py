@@ -89,6 +89,7 @@ class RunCoordinator:
             incarnation,
             owned=fragments_of(COORDINATOR, run_spec.config.syncer_shards, run_spec.layout.num_fragments),
             store_remote=partial(write_initial, self._shards.incoming),
+            directory=run_directory.path,
         )
         self.initial_model = InitialModel()
         self._supplier_id = run_spec.learner_id  # or a learner with the same weights and a faster link
@@ -211,6 +212,7 @@ class RunCoordinator:
                 host=hello.host,
                 tokens_lost=tokens_lost,
                 held=hello.arrivals,
+                roundings=hello.roundings if any(hello.roundings) else (),
                 saved_tokens={decision.saved.incarnation: decision.saved.trained.tokens} if decision.saved else {},
             )
         )
@@ -444,9 +446,9 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
-            self.health.record_merge(
-                merge, self.rounds.members.values(), time.monotonic(), self.rounds.traffic.is_awaited
-            )
+            if merge.participants:
+                members = self.rounds.members.values()
+                self.health.record_merge(merge, members, time.monotonic(), self.rounds.traffic.is_awaited)
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
     def _perform(self, actions: Iterable[Action]) -> None:

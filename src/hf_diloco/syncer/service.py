@@ -21,6 +21,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.storage import events
+from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
@@ -150,16 +151,17 @@ class Syncer:
             self.mirror.announce()
             if self.phase is Phase.RESTORING:
                 self._resume()
-            self._serve(self._may_export)
+            self._serve(self._has_final_model)
             if self._stopping.is_set():
                 self._handle_backlog()
-            has_ended = self._may_export() or self.phase is Phase.AWAITING_EXTENSION
             if self.phase is Phase.RUNNING:
                 self._run.save()
             self._write_status()
             if self.has_model:
                 self._export()
-            self._serve(self._is_over)  # a stalled learner may be evaluating, and still needs the final parameters
+            self._serve(self._is_over)  # the learners download the final parameters
+            has_ended = self._has_served_learners() or self.phase is Phase.AWAITING_EXTENSION
+            self._write_status()
             if leave_model is not None:
                 leave_model()
             if has_ended and self.config.linger_seconds:
@@ -170,6 +172,7 @@ class Syncer:
             self._record_finish(has_ended=has_ended)
             if has_ended:
                 self._shards.dismiss()
+                HeldCopies(self._directory.path).clear()
             # A stop after the final checkpoint also exits with 0, so no later syncer would upload the model.
             self._finish_mirror(has_ended=has_ended or self._has_final_model())
         finally:
@@ -256,7 +259,7 @@ class Syncer:
     def _has_final_model(self) -> bool:
         return self.phase is Phase.RUNNING and self._run.rounds.phase is RunPhase.FINISHED
 
-    def _may_export(self) -> bool:
+    def _has_served_learners(self) -> bool:
         if not self._has_final_model():
             return False
         return self._is_over() or only_stalled_remain(self._run.rounds.members, time.monotonic())

@@ -36,7 +36,7 @@ class Counters:
         """Count the steps that an applied version has merged or overwritten."""
         fragment = fragments[applied.fragment_index]
         applied.at_step = self.steps
-        fragment.applied = InModel(applied.version, self.steps, applied.keeps_local)
+        fragment.applied = InModel(applied.version, self.steps, applied.keeps_local, applied.rounding)
         if applied.merged is not None:
             fragment.accounted_steps += applied.merged.steps
             fragment.accounted_tokens += applied.merged.tokens

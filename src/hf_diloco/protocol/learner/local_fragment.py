@@ -70,6 +70,7 @@ class AppliedVersion:
     at_step: int = 0  # inner steps completed when it was applied
     live: Any = None  # the parameters, if they were read back
     keeps_local: bool = False  # only the anchor changed
+    rounding: ms.Rounding | None = None
 
     def acknowledgement(self, digest: str) -> ms.Applied:
         """Return the message for the syncer, given the checksum of the learner's copy."""
@@ -79,6 +80,7 @@ class AppliedVersion:
             digest=digest,
             at_step=self.at_step,
             keeps_local=self.keeps_local,
+            rounding=self.rounding,
         )
 
 
@@ -88,6 +90,7 @@ class InModel(NamedTuple):
     version: ms.Version = ms.Version(0, 0)
     at_step: int = 0  # inner steps completed when it was applied
     keeps_local: bool = False
+    rounding: ms.Rounding | None = None
 
 
 @dataclass
@@ -98,6 +101,7 @@ class LocalFragment:
     anchor: Any = None  # the published value that was last applied
     version: ms.Version | None = None  # of the anchor
     digest: str = ""  # of the anchor, verified on arrival
+    rounding: ms.Rounding | None = None  # of the anchor
     arrival: Arrival | None = None
     ask: tuple[ms.Ask, float] | None = None  # the pending request and its arrival time
     cut: PendingUpdate | None = None  # the update that is being read or encoded
@@ -145,10 +149,11 @@ class LocalFragment:
                 self.digest,
                 at_step=self.applied.at_step,
                 keeps_local=self.applied.keeps_local,
+                rounding=self.rounding,
             )
             # A pending version is acknowledged when it has been applied.
             return known if message.version == self.version == self.applied.version else None
-        if message.base is not None and message.base != self.version:
+        if message.is_difference and (message.base != self.version or self.anchor is None):
             return ms.NeedFull(fragment_index=self.index, held=self.version)
         shipped = self.shipped
         merged_id = dict(message.merged_updates).get(learner_id)
@@ -249,12 +254,12 @@ class LocalFragment:
             self.anchor = arrival.value
             self.version = arrival.publication.version
             self.digest = arrival.publication.digest
+            self.rounding = arrival.publication.rounding
         if merged is not None and self.shipped is merged:
             self.shipped = None
         assert self.version is not None
-        return AppliedVersion(
-            self.index, self.version, self.digest, merged.update if merged else None, discards_progress
-        )
+        update = merged.update if merged else None
+        return AppliedVersion(self.index, self.version, self.digest, update, discards_progress, rounding=self.rounding)
 
     def start_over(self, steps: int) -> AppliedVersion:
         """Discard all local progress on this fragment, including any update that is in flight."""

@@ -5,7 +5,7 @@
 - To apply a global update, it decodes the ``Arrival`` from ``handle``, calls ``decoded``, and runs the operation
   returned by ``plan``.
 - To compare the model with a checksum from the syncer, it runs the read from ``plan``, checks the ``Arrival`` from
-  ``record_executed``, and passes the result to ``decoded``.
+  ``record_executed``, and passes the result to ``compared``.
 - To send a local update, it runs the read from ``plan``, encodes the ``PendingUpdate`` from ``record_executed``, and
   passes the payload to ``encoded``.
 
@@ -257,7 +257,15 @@ class LearnerState:
             self.fragments = [LocalFragment(fragment.index) for fragment in self.fragments]
         if self.welcome and self._holds_global_parameters:
             hello = replace(hello, run_key=self.welcome.run_key)
-        return replace(hello, global_step=self.clock.global_step, held=held, applied_at=applied_at, kept=kept)
+        return replace(
+            hello,
+            global_step=self.clock.global_step,
+            held=held,
+            applied_at=applied_at,
+            kept=kept,
+            roundings=tuple(fragment.applied.rounding for fragment in self.fragments),
+            download_seconds_per_byte=self.link.download_meter.seconds_per_byte,
+        )
 
     def hello_with(self, data: DataSpec) -> ms.Hello:
         """Replace the description of the training data, and return the ``Hello`` that starts this connection again."""
@@ -400,6 +408,15 @@ class LearnerState:
             return None
         self.fragments[index].arrival = None
         return ms.NeedFull(fragment_index=index)
+
+    def compared(self, offer: Arrival, value: Any, digest: str) -> Action | None:
+        """Accept an offer if the model's parameters ``value`` have its digest, or ask for the difference from them."""
+        request = self.decoded(offer, value if digest == offer.publication.digest else None)
+        fragment = self.fragments[offer.publication.fragment_index]
+        if request is None or fragment.version is not None:
+            return request
+        fragment.anchor = value
+        return ms.NeedFull(fragment_index=fragment.index, digest=digest)
 
     def encoded(self, cut: PendingUpdate, payload: Any) -> Action:
         """Store the encoded payload of a pending update and return the update to send."""

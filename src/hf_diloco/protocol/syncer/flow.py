@@ -79,15 +79,13 @@ class Flow:
         return quorum_capacity if adapts else min(quorum_capacity, limit)
 
     def select(self, member: Member, outdated: Collection[int], previous: Sequence[Version | None]) -> Collection[int]:
-        """Choose the fragments to send to a learner now.
+        """Choose the fragments to send to a learner now, the most urgent first.
 
         Args:
             member: The learner.
             outdated: Fragments that the learner needs and that are not in transit.
             previous: The previous version of each fragment. If the learner has this version, only a difference is sent.
         """
-        if self._is_unlimited and member.healed:
-            return outdated
         fragments = member.fragments
         window = self.window(member)
         in_flight = [held for held in fragments if held.in_flight is not None]
@@ -95,10 +93,13 @@ class Flow:
             # Send only missing fragments. Refreshing held ones would starve a joiner whose round trip outlasts a merge.
             capacity = min(window // 2, _MAX_JOIN_TRANSFERS) - len(in_flight)
             return [index for index in outdated if fragments[index].version is None][: max(capacity, 0)]
+        outdated = sorted(outdated, key=lambda index: (not fragments[index].awaits_merge, fragments[index].version))
+        if self._is_unlimited:
+            return outdated
         # Limit full fragments to half of the window. Otherwise the differences queued behind them would expire too.
         full_capacity = window // 2 - sum(held.is_full_in_flight for held in in_flight)
         selected = []
-        for index in sorted(outdated, key=lambda index: (not fragments[index].awaits_merge, fragments[index].version)):
+        for index in outdated:
             if fragments[index].accepts_difference(previous[index]):
                 selected.append(index)
             elif full_capacity > 0:

@@ -62,8 +62,10 @@ class HeldFragment:
     merged_version: Version | None = None  # the version that it was merged into
     num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
     num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
-    num_missed: int = 0  # merges that its link was too slow for, during the steps that it has yet to deliver
-    num_missed_when_asked: int = 0
+    merged_steps: int = 0  # the inner steps up to which its work is merged
+    num_tokens_merged: int = 0  # `WorkShares.num_tokens` when it joined or its last update was merged
+    is_rounded: bool = False  # it may hold only an approximation of `version` or `in_flight`
+    digest: str = ""  # of its own parameters, after it has declined an offer
 
     @property
     def awaits_merge(self) -> bool:
@@ -73,7 +75,6 @@ class HeldFragment:
     def record_ask(self, round_id: RoundId, now: float) -> None:
         """Record a request. Earlier ones are kept, because a distant learner's answer can arrive rounds later."""
         self.asked_at[round_id] = now
-        self.num_missed_when_asked = self.num_missed
         if len(self.asked_at) > _MAX_UNANSWERED_ASKS:
             del self.asked_at[next(iter(self.asked_at))]
 
@@ -90,7 +91,7 @@ class HeldFragment:
 
     def accepts_difference(self, base: Version | None) -> bool:
         """Return whether the learner can be sent a difference from version ``base`` instead of the full fragment."""
-        return base is not None and self.version == base and not self.full_needed
+        return base is not None and self.version == base and not (self.full_needed or self.is_rounded)
 
 
 @dataclass
@@ -124,6 +125,8 @@ class Member:
     download_seconds_per_byte: float | None = None  # as it last reported
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
+    made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
+    final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
 
     def transition(self, event: Event) -> None:
         """Change the learner's states according to the tables in ``member_states``."""
@@ -150,11 +153,6 @@ class Member:
         """How long the learner may take to answer a request: one step, and the time in transit."""
         upload_seconds = max((request.upload_seconds for request in self.requests.values()), default=0.0)
         return self.step_seconds + max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
-
-    @property
-    def is_catching_up(self) -> bool:
-        """Whether a full fragment or several differences are on their way to the learner."""
-        return any(held.in_flight is not None and held.is_full_in_flight for held in self.fragments)
 
     @property
     def num_late_requests(self) -> int:
@@ -184,6 +182,11 @@ class Member:
         """Return whether the learner is reachable and has applied the merge of its last update to this fragment."""
         held = self.fragments[fragment_index]
         return held.reachable and not held.awaits_merge
+
+    def has_delivered(self, fragment_index: int) -> bool:
+        """Return whether the learner has finished and has yet to download the merge of its last step."""
+        held = self.fragments[fragment_index]
+        return held.awaits_merge and held.merged_steps == self.final_steps
 
     def state(self, now: float) -> str:
         """Return the state to display: joining, training, idle, finished, absent or left."""
@@ -225,6 +228,7 @@ class Members(dict[int, Member]):
         self._config = config
         self._num_retired = 0  # of those that left permanently
         self.present: list[Member] = []  # as of the last :meth:`refresh`
+        self.working: list[Member] = []  # likewise; see :meth:`_is_working`
         # the present learner with the K-th largest global step, or the slowest if fewer than K are present
         self.pace_setter: Member | None = None
         self.suspended_until: float | None = None  # see `Rounds.suspend`
@@ -235,6 +239,17 @@ class Members(dict[int, Member]):
         training = [member for member in self.present if member.activity not in OUT_OF_WORK] or self.present
         first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
+        self.working = [member for member in self.values() if self._is_working(member, now)]
+
+    def _is_working(self, member: Member, now: float) -> bool:
+        """Return whether a learner is training, or was under an earlier syncer and is about to report to this one."""
+        if member.activity is not Activity.ACTIVE or member.instruction not in IN_ROUNDS:
+            return False
+        if member.connection is Connection.ABSENT:
+            return not member.incarnation and now < member.absent_since + self._config.link_timeout_seconds
+        if member.connection in LINKED and member.global_step and not member.steps:
+            return now <= member.linked_at + IDLE_STEPS * self.pace_seconds
+        return member.present(now)
 
     def retire(self, now: float, in_rounds: Callable[[int], bool]) -> list[Member]:
         """Remove and return the learners that departed longest ago, so that they do not slow down every merge.
@@ -245,23 +260,19 @@ class Members(dict[int, Member]):
         num_kept = max(_MIN_DEPARTED, self._config.min_quorum)
         if len(self) <= num_kept:
             return []
-        absent_before = now - max(_RETURN_SECONDS, self._config.link_timeout_seconds)
-        departed = [
-            member
-            for member in self.values()
-            if member.connection not in LINKED
-            and (
-                member.connection is Connection.LEFT
-                or member.instruction not in STARTED
-                or member.absent_since <= absent_before
-            )
-        ]
+        departed = [member for member in self.values() if self.has_departed(member, now)]
         departed.sort(key=lambda member: (member.connection is not Connection.LEFT, member.absent_since))
         retired = [member for member in departed[:-num_kept] if not in_rounds(member.learner_id)]
         for member in retired:
             del self[member.learner_id]
         self._num_retired += sum(member.connection is Connection.LEFT for member in retired)
         return retired
+
+    def has_departed(self, member: Member, now: float) -> bool:
+        """Return whether a learner's process is not expected to connect again."""
+        if member.connection is Connection.ABSENT and member.instruction in STARTED:
+            return now >= member.absent_since + max(_RETURN_SECONDS, self._config.link_timeout_seconds)
+        return member.connection not in LINKED
 
     def quorum(self) -> int:
         """Return the minimum number of learners required for a merge.

@@ -6,22 +6,24 @@ there is none, it begins the fragment's next round, which asks the other learner
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from hf_diloco.algorithm.weighting import stale_discount
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import Ask, Formats, RoundClosed, RoundId, Send, Shares, Update, Version
+from hf_diloco.protocol.messages import Ask, Formats, KeptCopies, RoundClosed, RoundId, Send, Shares, Update, Version
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.link_policy import SMALLEST_FINAL_FORMAT, relative_size
-from hf_diloco.protocol.syncer.member_states import OUT_OF_WORK, Connection
+from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.requests import Requests
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
 
+_NO_ROUND = RoundId(0, 0)
 _TOLERATED_SLOWDOWN = 3.0  # even the earliest merges wait for a learner whose steps take this many times as long
 
 
@@ -31,7 +33,7 @@ class AcceptUpdate:
 
     stale_anchor: bool  # its anchor is an earlier published version
     round: RoundId | None = None  # the round that a late update joins
-    discount: float = 1.0  # multiplies its weight
+    diverged_at: int | None = None  # replaces that of the update; see `WorkShares.diverged_at`
 
 
 @dataclass(frozen=True)
@@ -49,12 +51,13 @@ class MergeRound:
     round: RoundId
     fragment_index: int
     version: Version
-    participants: tuple[tuple[int, str], ...]  # learner_id and update_id
+    participants: tuple[tuple[int, str], ...]  # learner_id and update_id; empty for the final rounding
     num_asked: int
     quorum_seconds: float  # from opening to quorum
     grace_seconds: float  # from quorum to closing
     shares: Shares | None = None
     formats: Formats | None = None  # None if both are `SyncerConfig.wire_format`
+    copies: KeptCopies | None = None
 
 
 @dataclass(frozen=True)
@@ -79,9 +82,12 @@ class OpenRound:
     quorum_at: float | None = None
     grace_seconds: float = 0.0
     closed_at: float | None = None
-    stragglers: set[int] = field(default_factory=set)  # they are asked, but a quorum does not wait for them
-    late: set[int] = field(default_factory=set)  # their updates answer an earlier request
-    discounts: dict[int, float] = field(default_factory=dict)  # by learner, those below 1
+    max_step_seconds: float = math.inf  # an early round does not wait for learners with longer steps
+
+    @property
+    def num_late(self) -> int:
+        """The number of updates that answer an earlier request."""
+        return len(self.updates.keys() - self.asked_at.keys())
 
     @property
     def participants(self) -> list[tuple[int, str]]:
@@ -105,6 +111,7 @@ class OpenRounds(dict[int, OpenRound]):
         last_closed: Sequence[RoundId | None],
         shares: WorkShares,
         traffic: Traffic,
+        downloads: Downloads,
     ) -> None:
         super().__init__()
         self.last_closed = list(last_closed)
@@ -115,6 +122,7 @@ class OpenRounds(dict[int, OpenRound]):
         self._flow = flow
         self._shares = shares
         self._traffic = traffic
+        self._downloads = downloads
         self._requests = Requests(config, traffic)
         self._next: dict[int, OpenRound] = {}  # by fragment, the rounds that hold late updates and are not due yet
         self._num_rounds = 0
@@ -129,7 +137,8 @@ class OpenRounds(dict[int, OpenRound]):
     def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
         """Open a round for each fragment in ``due`` that can reach a quorum, up to the limit on concurrent rounds."""
         for fragment_index, waiting in self._next.items():
-            if final or self._members.linked(waiting.late) != waiting.late:  # the clock may never reach its step
+            working = {member.learner_id for member in self._members.working}
+            if not waiting.answered <= working:  # the clock may never reach its step
                 due.setdefault(fragment_index, current[fragment_index].outer_step)
         if not due:
             return
@@ -146,25 +155,32 @@ class OpenRounds(dict[int, OpenRound]):
             if fragment_index in self:
                 continue
             is_early = not final and due.is_extra(current[fragment_index].outer_step, outer_step)
-            stragglers = self._stragglers(fragment_index, outer_step, due.interval) if is_early else set()
-            if is_early and _excludes_a_learner(awaited, stragglers, fragment_index):
+            # A learner needs one step to answer a request, and another to apply the merge.
+            max_steps = max(due.interval / 2, _TOLERATED_SLOWDOWN) if is_early else math.inf
+            round = replace(
+                self._next.get(fragment_index) or OpenRound(_NO_ROUND, fragment_index),
+                outer_step=max(outer_step, current[fragment_index].outer_step + 1),
+                opened_at=now,
+                final=final,
+                max_step_seconds=max_steps * self._members.pace_seconds,
+            )
+            if is_early and self._excludes_a_learner(round, awaited):
                 continue
-            round = self._next.get(fragment_index)
             num_ready = sum(self._can_ask(member, fragment_index) for member in awaited)
-            if final and round is None and not present and not self._members.may_return(now):
+            if final and not round.updates and not present and not self._members.may_return(now):
                 del due[fragment_index]  # no remaining learner can have anything to merge
-            elif final or num_ready + len(round.late if round else ()) >= quorum:
+            elif final or num_ready + len(round.updates) >= quorum:
                 del due[fragment_index]
-                outer_step = max(outer_step, current[fragment_index].outer_step + 1)
-                self._open(fragment_index, outer_step, now, final=final).stragglers = stragglers
+                if self._next.pop(fragment_index, None) is None:
+                    round.id = self._new_id()
+                self[fragment_index] = round
 
-    def _open(self, fragment_index: int, outer_step: int, now: float, *, final: bool) -> OpenRound:
-        round = self._next.pop(fragment_index, None) or OpenRound(self._new_id(), fragment_index)
-        round.outer_step = outer_step
-        round.opened_at = now
-        round.final = final
+    def round_final(self, current: Sequence[Version], fragment_index: int, now: float) -> MergeRound:
+        """Begin the merge without updates that rounds a fragment's final parameters."""
+        outer_step = current[fragment_index].outer_step + 1
+        round = OpenRound(self._new_id(), fragment_index, outer_step, opened_at=now, final=True, closed_at=now)
         self[fragment_index] = round
-        return round
+        return self._merge(round, now)
 
     def _are_links_free(self, awaited: Sequence[Member], num_planned: int, now: float) -> bool:
         """Return whether a round can open without its updates waiting in queues, or must open for a leaving learner."""
@@ -178,21 +194,25 @@ class OpenRounds(dict[int, OpenRound]):
             return False
         return not any(member.learner_id in round.answered for round in self._rounds_of(fragment_index))
 
-    def _stragglers(self, fragment_index: int, outer_step: int, interval: float) -> set[int]:
-        """Return the learners whose steps are too long for the frequent early merges, unless their turn has come."""
-        # A learner needs one step to answer a request, and another to apply the merge.
-        longest_seconds = max(interval / 2, _TOLERATED_SLOWDOWN) * self._members.pace_seconds
-        stragglers = set()
-        for member in self._members.present:
-            merged = member.fragments[fragment_index].merged_version
-            num_unmerged_steps = outer_step - (merged.outer_step if merged else 0)
-            if member.step_seconds > longest_seconds and num_unmerged_steps < self._config.sync_every:
-                stragglers.add(member.learner_id)
-        return stragglers
+    def _is_straggler(self, round: OpenRound, member: Member) -> bool:
+        """Return whether a learner's steps are too long for the frequent early merges, and its turn has not come."""
+        merged = member.fragments[round.fragment_index].merged_version
+        num_unmerged_steps = round.outer_step - (merged.outer_step if merged else 0)
+        return member.step_seconds > round.max_step_seconds and num_unmerged_steps < self._config.sync_every
 
-    def ask(self, current: Sequence[Version], now: float) -> list[Send | MergeRound | DiscardRound]:
+    def _excludes_a_learner(self, round: OpenRound, awaited: Sequence[Member]) -> bool:
+        """Return whether a round would open while a learner still waits for the previous merge, and none is leaving.
+
+        A learner near the syncer would otherwise merge alone in between, which is noisier than a joint merge.
+        """
+        if any(member.to_merge for member in awaited):
+            return False
+        waiting = (member for member in awaited if member.fragments[round.fragment_index].awaits_merge)
+        return any(not self._is_straggler(round, member) for member in waiting)
+
+    def ask(self, current: Sequence[Version], now: float) -> list[Send]:
         """Request the updates that the collecting rounds lack."""
-        actions: list[Send | MergeRound | DiscardRound] = []
+        actions: list[Send] = []
         for num_older_rounds, (index, round) in enumerate(self.items()):
             if not round.collecting:
                 continue
@@ -209,8 +229,6 @@ class OpenRounds(dict[int, OpenRound]):
                 round.asked_at.update((member.learner_id, now) for member in members)
                 ask = Ask(round=round.id, fragment_index=index, version=current[index])
                 actions += self._requests.send(members, ask, now)
-        if any(round.late and not round.asked_at for round in self.values()):  # no answer will come to close it
-            actions += self.close(now)
         return actions
 
     def ask_ahead(
@@ -229,39 +247,36 @@ class OpenRounds(dict[int, OpenRound]):
         ask = Ask(round=self._new_id(), fragment_index=index, version=current[index])
         return self._requests.send([member], ask, now, is_late=True)
 
-    def add_late(self, learner_id: int, update: Update) -> AcceptUpdate:
-        """Add a late update to the first round that can take it."""
+    def add(self, member: Member, update: Update, transit_seconds: float, *, stale_anchor: bool) -> AcceptUpdate:
+        """Add an update to the first round that can take it."""
         index = update.fragment_index
         round = next((round for round in self._rounds_of(index) if round.collecting), None)
         if round is None:
             round = self._next[index] = OpenRound(self._new_id(), index)
-        round.answered.add(learner_id)
-        round.late.add(learner_id)
-        return self.add(round, learner_id, update, stale_anchor=False)
+        num_steps = (update.steps * member.step_seconds + transit_seconds) / self._traffic.step_seconds
+        interval = max(self._traffic.plan.interval, SyncerConfig.sync_every)
+        diverged_at = self._shares.diverged_at(member, update, num_steps / interval)
+        round.answered.add(member.learner_id)
+        round.updates[member.learner_id] = replace(update, diverged_at=diverged_at)
+        return AcceptUpdate(stale_anchor, None if round.id == update.round else round.id, diverged_at)
 
-    def add(self, round: OpenRound, learner_id: int, update: Update, *, stale_anchor: bool) -> AcceptUpdate:
-        """Add an update to a round."""
-        round.updates[learner_id] = update
-        held = self._members[learner_id].fragments[update.fragment_index]
-        discount = stale_discount(held.num_missed)
-        held.num_missed -= held.num_missed_when_asked  # those since then also affect its next update
-        if discount < 1:
-            round.discounts[learner_id] = discount
-        return AcceptUpdate(stale_anchor, None if round.id == update.round else round.id, discount)
+    def update_of(self, learner_id: int, fragment_index: int) -> Update | None:
+        """Return a learner's update that was accepted and is not merged yet."""
+        rounds = self._rounds_of(fragment_index)
+        return next((round.updates[learner_id] for round in rounds if learner_id in round.updates), None)
 
     def has_answer(self, learner_id: int, update: Update) -> bool:
         """Return whether a round already holds a learner's answer to the request that ``update`` answers."""
-        for round in self._rounds_of(update.fragment_index):
-            requested_for = round.updates[learner_id].round if learner_id in round.late else round.id
-            if learner_id in round.answered and requested_for == update.round:
-                return True
-        return False
+        if accepted := self.update_of(learner_id, update.fragment_index):
+            return accepted.round == update.round
+        round = self.get(update.fragment_index)
+        return round is not None and round.id == update.round and learner_id in round.answered
 
     def closed_for(self, learner_ids: Sequence[int], fragment_index: int) -> RoundId | None:
         """Return a round up to which no update of these learners can still be merged into a fragment, if known."""
         requests = (self._members[learner_id].requests.get(fragment_index) for learner_id in learner_ids)
         is_expected = any(request is not None and request.is_late for request in requests)
-        is_held = any(round.late.intersection(learner_ids) for round in self._rounds_of(fragment_index))
+        is_held = any(self.update_of(learner_id, fragment_index) for learner_id in learner_ids)
         return None if is_expected or is_held else self.last_closed[fragment_index]
 
     def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
@@ -294,57 +309,39 @@ class OpenRounds(dict[int, OpenRound]):
         for round in list(self.values()):
             if not round.collecting:
                 continue
-            waiting = self._expected(round, quorum, now) - round.answered
-            if waiting and not round.final:
-                if round.quorum_at is None and len(round.updates) >= max(quorum, len(round.late) + 1):
-                    round.quorum_at = now
-                    round.grace_seconds = self._grace(waiting, now)
-                    self._pace.quorum_seconds.add(now - round.opened_at)
-                if round.quorum_at is None:
-                    continue
-                if now >= round.quorum_at + round.grace_seconds:
-                    round.grace_seconds = max(round.grace_seconds, self._grace_for_queues(waiting, round.quorum_at))
-                if now < round.quorum_at + round.grace_seconds:
-                    continue
-            elif waiting:
-                continue
-            actions += self._close(round, quorum, now)
+            waiting = [self._members[who] for who in self._expected(round, quorum, now) - round.answered]
+            if not waiting or now >= self._deadline(round, waiting, quorum, now):
+                actions += self._close(round, quorum, now)
         return actions
 
     def _expected(self, round: OpenRound, quorum: int, now: float) -> set[int]:
         """Return the learners that this round waits for."""
-        present = self._members.present
+        present, index = self._members.present, round.fragment_index
         if round.final:
-            return {member.learner_id for member in present} | self._members.may_return(now)
-        if not 0 < len(round.updates) < quorum:
-            asked = [member for member in present if member.learner_id in round.asked_at]
-            # A learner that is being shut down may have less time left than the others need for one step.
-            leaving = [
-                one
-                for one in asked
-                if one.connection is Connection.LEAVING and (one.to_merge or one.learner_id in round.updates)
-            ]
-            if leaving:
-                return {member.learner_id for member in leaving}
-            return {member.learner_id for member in asked}.difference(round.stragglers if round.updates else ())
-        # The quorum is incomplete, so include learners that have just reconnected or may soon.
-        awaited = [one for one in present if self._traffic.is_awaited(one) or round.fragment_index in one.requests]
-        askable = {member.learner_id for member in awaited if member.may_be_asked(round.fragment_index)}
-        return askable | self._members.may_return(now)
+            return {one.learner_id for one in present if not one.has_delivered(index)} | self._members.may_return(now)
+        if 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
+            awaited = [one for one in present if self._traffic.is_awaited(one) or index in one.requests]
+            return {one.learner_id for one in awaited if one.may_be_asked(index)} | self._members.may_return(now)
+        asked = [one for one in present if one.learner_id in round.asked_at]
+        # A learner that is being shut down may have less time left than the others need for one step.
+        leaving = [one for one in asked if one.connection is Connection.LEAVING]
+        urgent = {one.learner_id for one in leaving if one.to_merge or one.learner_id in round.updates}
+        return urgent or {one.learner_id for one in asked if not (round.updates and self._is_straggler(round, one))}
 
-    def _grace(self, waiting: set[int], now: float) -> float:
-        members = [self._members[learner_id] for learner_id in waiting]
-        slowest = max(member.answer_seconds for member in members)
-        return self._pace.grace_seconds(step_seconds=self._members.pace_seconds, slowest_seconds=slowest)
-
-    def _grace_for_queues(self, waiting: set[int], quorum_at: float) -> float:
-        """Return a grace window that lasts while a learner's updates for other rounds keep arriving.
-
-        On a slow link, the updates of one step queue up. One that arrives late has used the link in vain.
-        """
-        members = [self._members[learner_id] for learner_id in waiting]
-        next_update_at = max(member.answered_at + member.answer_seconds for member in members)
-        return min(next_update_at - quorum_at, self._pace.max_grace_seconds(self._members.pace_seconds))
+    def _deadline(self, round: OpenRound, waiting: Sequence[Member], quorum: int, now: float) -> float:
+        """Return when the grace window ends. It opens with the quorum, and lasts while queued updates keep arriving."""
+        if round.final or (round.quorum_at is None and len(round.updates) < max(quorum, round.num_late + 1)):
+            return math.inf
+        step_seconds = self._members.pace_seconds
+        if round.quorum_at is None:
+            round.quorum_at = now
+            slowest = max(member.answer_seconds for member in waiting)
+            round.grace_seconds = self._pace.grace_seconds(step_seconds=step_seconds, slowest_seconds=slowest)
+            self._pace.quorum_seconds.add(now - round.opened_at)
+        if now >= round.quorum_at + round.grace_seconds:
+            next_update_at = max(member.answered_at + member.answer_seconds for member in waiting)
+            round.grace_seconds = min(next_update_at - round.quorum_at, self._pace.max_grace_seconds(step_seconds))
+        return round.quorum_at + round.grace_seconds
 
     def _close(self, round: OpenRound, quorum: int, now: float) -> list[Send | MergeRound | DiscardRound]:
         actions: list[Send | MergeRound | DiscardRound] = []
@@ -362,32 +359,31 @@ class OpenRounds(dict[int, OpenRound]):
             self.last_closed[fragment_index] = round.id
             del self[fragment_index]
             return [*actions, DiscardRound(round.id)]
-        quorum_at = round.quorum_at if round.quorum_at is not None else now
         if round.quorum_at is None:
             self._pace.quorum_seconds.add(now - round.opened_at)
-        merge = MergeRound(
+        merge = self._merge(round, now)
+        return [*actions, replace(merge, shares=self._shares.of_merge(round.updates), formats=self._formats(round))]
+
+    def _merge(self, round: OpenRound, now: float) -> MergeRound:
+        quorum_at = round.quorum_at if round.quorum_at is not None else now
+        return MergeRound(
             round=round.id,
-            fragment_index=fragment_index,
+            fragment_index=round.fragment_index,
             version=Version(self._incarnation, round.outer_step),
             participants=tuple(round.participants),
-            num_asked=len(round.asked_at) + len(round.late),
+            num_asked=len(round.asked_at) + round.num_late,
             quorum_seconds=quorum_at - round.opened_at,
             grace_seconds=now - quorum_at,
-            shares=self._shares.of_merge(round.updates, now, round.discounts),
-            formats=self._formats(round),
+            copies=self._downloads.kept_copies(round.fragment_index, () if round.final else round.answered, now),
         )
-        return [*actions, merge]
 
     def _formats(self, round: OpenRound) -> Formats | None:
         if not self._config.is_automatic("wire_format"):
             return None
         upload = min((update.wire_format for update in round.updates.values()), key=relative_size)
         download = self._traffic.plan.download_format
-        if round.final or all(
-            member.activity in OUT_OF_WORK or member.connection is Connection.LEAVING
-            for member in self._members.present
-        ):
-            download = max(download, SMALLEST_FINAL_FORMAT, key=relative_size)
+        if all(member.connection is Connection.LEAVING for member in self._members.working):  # it may be the last
+            download = max(download, PRECISE_FORMAT, key=relative_size)
         return None if upload == download == self._config.wire_format else Formats(upload, download)
 
     def take_merged(self, round_id: RoundId) -> OpenRound | None:
@@ -413,14 +409,3 @@ class OpenRounds(dict[int, OpenRound]):
             for round in self.values()
             if round.collecting and round.quorum_at is not None
         ]
-
-
-def _excludes_a_learner(present: Sequence[Member], stragglers: set[int], fragment_index: int) -> bool:
-    """Return whether a round would open while a learner still waits for the previous merge, and none is leaving.
-
-    A learner near the syncer would otherwise merge alone in between, which is noisier than a joint merge.
-    """
-    is_urgent = any(member.to_merge for member in present)
-    return not is_urgent and any(
-        member.fragments[fragment_index].awaits_merge for member in present if member.learner_id not in stragglers
-    )

@@ -10,6 +10,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Ask, Send
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
+from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.protocol.syncer.members import Member, Request
 from hf_diloco.protocol.syncer.traffic import Traffic
 
@@ -60,6 +61,8 @@ class Requests:
 
         Each fragment is chosen once before any is chosen again.
         """
+        if member.activity is not Activity.ACTIVE:  # its last updates do not age, and are merged on arrival
+            return min(member.to_merge.intersection(askable), default=None)
         if all(index in member.asked_ahead or not held.reachable for index, held in enumerate(member.fragments)):
             member.asked_ahead.clear()
         answer_steps = _ANSWER_STEPS * member.step_seconds / self._traffic.step_seconds

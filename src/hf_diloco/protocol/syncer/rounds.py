@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from hf_diloco._deprecated import moved_attributes
@@ -19,6 +19,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, Completion, Ending, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.flow import Flow
@@ -98,8 +99,19 @@ class Rounds:
         self.traffic = Traffic(config, self.members)
         self._flow = Flow(config, self.members)
         self._shares = WorkShares(config, self.members, held, self.traffic.is_awaited)
+        self._downloads = Downloads(config, self.members, self._flow, self.traffic, self.current, self._previous)
+        # The fragments that no merge changes any more.
+        self._final = set(range(config.num_fragments) if recovered and recovered.ended else ())
         self.open_rounds = OpenRounds(
-            config, incarnation, self.members, self._pace, self._flow, closed, self._shares, self.traffic
+            config,
+            incarnation,
+            self.members,
+            self._pace,
+            self._flow,
+            closed,
+            self._shares,
+            self.traffic,
+            self._downloads,
         )
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
@@ -188,6 +200,8 @@ class Rounds:
 
     def shard_lost(self, fragment_indices: Sequence[int], now: float) -> list[Action]:
         """Handle a shard failure by cancelling the rounds of its fragments. Learners keep their progress."""
+        if self.phase in MERGING:
+            self._final.difference_update(fragment_indices)
         for fragment_index in fragment_indices:
             self._actions += self.open_rounds.cancel(fragment_index, self._due)
         for member in self.members.values():
@@ -274,12 +288,15 @@ class Rounds:
             previous, member = member, self._new_member(learner_id, hello.incarnation)
             for held, earlier in zip(member.fragments, previous.fragments, strict=True):
                 held.num_tokens_applied = earlier.num_tokens_applied
+                held.num_tokens_merged = earlier.num_tokens_merged
         if hello.continues_checkpoint:
             self._ending.expects_checkpoints = True
         self._send_suspend([member], now)
         if len(hello.held) == len(self.current):
             for fragment_index, version in enumerate(hello.held):
                 member.hold(fragment_index, version if version.incarnation > 0 else None)
+        for held, rounding in zip(member.fragments, hello.roundings, strict=False):
+            held.is_rounded = rounding is not None
         for fragment_index, held in enumerate(member.fragments):
             held.in_flight = None
             held.reachable = fragment_index not in self._remote_fragments
@@ -292,6 +309,7 @@ class Rounds:
         self._flow.set_model(shape for _, shape in hello.shapes)
         self.traffic.set_model(shape for _, shape in hello.shapes)
         member.upload_meter.reconnect()
+        member.download_seconds_per_byte = hello.download_seconds_per_byte
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
         member.global_step = max(member.global_step, hello.global_step)
         self.started = self.started or hello.global_step > 0  # the run started before the syncer restarted
@@ -326,7 +344,7 @@ class Rounds:
         if not self.has_values:  # the values only count once they are saved
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
-            self.current = [max(version, first) for version in self.current]
+            self.current[:] = [max(version, first) for version in self.current]
 
     def _on_progress(self, member: Member, message: ms.Progress, now: float) -> None:
         if member.connection not in LINKED:
@@ -339,9 +357,11 @@ class Rounds:
             member.tokens = message.tokens
             member.progressed_at = now
         if message.finished:
+            if member.activity is Activity.ACTIVE and not self.traffic.is_awaited(member):
+                self._on_leaving(member, now)  # so that it delivers while the others still train
             member.transition(Event.FINISHES)
-        if self.phase is RunPhase.TRAINING and member.present(now) and member.activity not in FINISHED:
-            self._actions += self.open_rounds.ask_ahead(member, self._due, self.current, self.outer_step, now)
+            if not message.is_ahead:
+                member.final_steps = message.steps
 
     def _on_update(self, member: Member, update: ms.Update, now: float) -> None:
         held = member.fragments[update.fragment_index]
@@ -356,25 +376,17 @@ class Rounds:
             # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
             return
         request = member.requests.get(update.fragment_index)
-        if request is not None and request.round == update.round:
-            del member.requests[update.fragment_index]
-            if request.is_late and self.phase in MERGING:
-                if update.steps and update.tokens:
-                    self._actions.append(self.open_rounds.add_late(learner_id, update))
-                return
         round = self.open_rounds.get(update.fragment_index)
-        if round is None or round.id != update.round or not round.collecting:
+        is_in_time = round is not None and round.id == update.round and round.collecting
+        if request is None or request.round != update.round or self.phase not in MERGING:
             trip_seconds = member.return_trip_seconds.get()
-            reason = (
-                f"arrived too late: {update.held_seconds:.1f} s until its step ended, {trip_seconds:.1f} s in transit"
-            )
-            self._reject(learner_id, update, reason)
+            delay = f"{update.held_seconds:.1f} s until its step ended, {trip_seconds:.1f} s in transit"
+            self._reject(learner_id, update, "was not requested" if is_in_time else f"arrived too late: {delay}")
             return
-        if learner_id not in round.asked_at:
-            self._reject(learner_id, update, "was not requested")
-            return
-        round.answered.add(learner_id)
-        if round.asked_at[learner_id] >= member.leaving_at:  # the answer to an earlier request may lack the last step
+        del member.requests[update.fragment_index]
+        if round is not None and is_in_time:
+            round.answered.add(learner_id)
+        if request.asked_at >= member.leaving_at:  # the answer to an earlier request may lack the last step
             member.to_merge.discard(update.fragment_index)
         if update.steps == 0 or update.tokens == 0:
             return
@@ -383,7 +395,8 @@ class Rounds:
             self._reject(learner_id, update, "is based on outdated parameters")
             held.full_needed = True
             return
-        self._actions.append(self.open_rounds.add(round, learner_id, update, stale_anchor=stale))
+        transit_seconds = now - request.asked_at - update.held_seconds
+        self._actions.append(self.open_rounds.add(member, update, transit_seconds, stale_anchor=stale))
 
     def _reject(self, learner_id: int, update: ms.Update, reason: str) -> None:
         closed = ms.RoundClosed(round=update.round, fragment_index=update.fragment_index)
@@ -394,14 +407,18 @@ class Rounds:
         if held.in_flight == message.version:
             held.in_flight = None
             member.hold(message.fragment_index, message.version)
+            held.is_rounded = message.rounding is not None
             member.applied_at = now
             if not message.keeps_local:
                 held.num_tokens_applied = held.num_tokens_in_flight  # later merges are not in this version
+                if not message.at_step:
+                    held.num_tokens_merged = held.num_tokens_applied
             if message.version == self.current[message.fragment_index] and member.progressed_at is not None:
                 self._pace.sync_seconds.add(now - self._closed_at[message.fragment_index])
 
     def _on_need_full(self, member: Member, message: ms.NeedFull) -> None:
         member.fragments[message.fragment_index].in_flight = None
+        member.fragments[message.fragment_index].digest = message.digest
         member.hold(message.fragment_index, message.held)
 
     # Derived actions
@@ -416,18 +433,45 @@ class Rounds:
         self._pace.interval = self.traffic.plan.interval
         self._advance_clock()
         self._finish(now)
-        self._actions += self.open_rounds.close(now)
-        if self.phase in MERGING:
-            self.open_rounds.open_due(self._due, self.current, now, final=self.phase is RunPhase.DRAINING)
-        if not self._due and not self.open_rounds:
-            self._actions += self._ending.save()
-        self._actions += self.open_rounds.ask(self.current, now)
+        self._advance_rounds(now)
+        if self.phase is RunPhase.DRAINING and not self._due and not self.open_rounds:
+            self._conclude(now)
         self._publish()
         self._actions += self._ending.release(self.current, now)
         self.wake_at = self._next_deadline(now)
         actions = self._actions
         self._actions = []
         return actions
+
+    def _advance_rounds(self, now: float) -> None:
+        """Close the complete rounds, open the due ones and request their updates."""
+        self._actions += self.open_rounds.close(now)
+        while self.phase in MERGING:
+            num_open = len(self.open_rounds)
+            self.open_rounds.open_due(self._due, self.current, now, final=self.phase is RunPhase.DRAINING)
+            self._actions += self.open_rounds.ask(self.current, now)
+            # If a new round expects no answer, no later message would close it.
+            if len(self.open_rounds) == num_open or not (closing := self.open_rounds.close(now)):
+                break
+            self._actions += closing
+        if self.phase is RunPhase.TRAINING:
+            for member in self.members.present:
+                self._actions += self.open_rounds.ask_ahead(member, self._due, self.current, self.outer_step, now)
+
+    def _conclude(self, now: float) -> None:
+        """Round the fragments on which a learner lags, and then save the model."""
+        for index in sorted(set(range(len(self.current))) - self._final):
+            if len(self.open_rounds) >= self.config.syncer_shards:  # each holds its difference in fp32
+                return
+            if self._downloads.needs_final_rounding(index):
+                reachable = [member.fragments[index].reachable for member in self.members.connected()]
+                if index not in self._remote_fragments or any(reachable):
+                    self._actions.append(self.open_rounds.round_final(self.current, index, now))
+                elif reachable:
+                    return  # its shard is restarting
+            self._final.add(index)
+        if not self.open_rounds:
+            self._actions += self._ending.save()
 
     def _retire(self, now: float) -> None:
         for member in self.members.retire(now, self.open_rounds.involve):
@@ -445,13 +489,14 @@ class Rounds:
         self.current[fragment_index] = Version(self.incarnation, round.outer_step)
         self._to_publish.add(fragment_index)
         self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
-        for learner_id, update_id in round.participants:
-            held = self.members[learner_id].fragments[fragment_index]
-            held.merged_update = update_id
-            held.merged_version = self.current[fragment_index]
         self._shares.num_tokens[fragment_index] += sum(update.tokens for update in round.updates.values())
-        self.traffic.record_merge(fragment_index)
-        if round.final and round.late:  # a late update lacks its learner's last steps
+        for learner_id, update in round.updates.items():
+            held = self.members[learner_id].fragments[fragment_index]
+            held.merged_update = update.update_id
+            held.merged_version = self.current[fragment_index]
+            held.merged_steps = update.at_step
+            held.num_tokens_merged = self._shares.num_tokens[fragment_index]
+        if round.final and round.num_late:  # a late update lacks its learner's last steps
             self._due[fragment_index] = round.outer_step
         self._pace.round_seconds.add(now - round.opened_at)
         is_at_end = any(member.activity is Activity.FINISHED for member in self.members.values())
@@ -501,7 +546,7 @@ class Rounds:
             return
         self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
-        self._due.expedite(self.members.present, self.open_rounds, self.outer_step)
+        self._due.expedite(filter(self.traffic.is_awaited, self.members.present), self.open_rounds, self.outer_step)
 
     def _finish(self, now: float) -> None:
         if self.members.suspended_until is not None:
@@ -519,42 +564,22 @@ class Rounds:
         if not self.has_values or not fragments:
             return
         self._to_publish.difference_update(fragments)
-        recipients: dict[tuple[int, Version | None, bool], list[int]] = {}
-        for member in self.members.values():
-            outdated = [index for index in fragments if member.fragments[index].needs(self.current[index])]
-            if member.connection not in LINKED or not outdated:
-                continue
-            selected = self._flow.select(member, outdated, self._previous)
-            selected = self.traffic.limit_catch_up(member, selected, self._previous)
-            self._to_publish.update(set(outdated).difference(selected))
-            for index in selected:
-                held = member.fragments[index]
-                previous = self._previous[index]
-                # The shard sends the full fragment instead if it no longer has all differences since `base`.
-                base = None if previous is None or held.full_needed else held.version
-                is_offer = previous is None and not held.was_offered
-                recipients.setdefault((index, base, is_offer), []).append(member.learner_id)
-                held.in_flight = self.current[index]
-                held.num_tokens_in_flight = self._shares.num_tokens[index]
-                held.is_full_in_flight = not held.accepts_difference(previous)
-                held.was_offered = True
-                held.full_needed = False
-        for (index, base, is_offer), learner_ids in sorted(recipients.items(), key=lambda item: item[0][0]):
-            self._publish_to(tuple(learner_ids), index, base, is_offer=is_offer)
-
-    def _publish_to(
-        self, learner_ids: tuple[int, ...], fragment_index: int, base: Version | None, *, is_offer: bool
-    ) -> None:
-        merged = ((learner_id, self.members[learner_id].fragments[fragment_index]) for learner_id in learner_ids)
-        publication = ms.Publication(
-            fragment_index=fragment_index,
-            version=self.current[fragment_index],
-            base=base,
-            is_offer=is_offer,
-            merged_updates=tuple((learner_id, held.merged_update) for learner_id, held in merged if held.merged_update),
-            closed_round=self.open_rounds.closed_for(learner_ids, fragment_index),
-        )
-        self._actions.append(Send(learner_ids, publication))
+        recipients: dict[ms.Publication, list[int]] = {}
+        for member in self.members.connected():
+            outdated = {index for index in fragments if member.fragments[index].needs(self.current[index])}
+            for publication in self._downloads.begin(member, sorted(outdated), self._final) if outdated else ():
+                index = publication.fragment_index
+                recipients.setdefault(publication, []).append(member.learner_id)
+                member.fragments[index].num_tokens_in_flight = self._shares.num_tokens[index]
+                outdated.remove(index)
+            self._to_publish.update(outdated)
+        for publication, learner_ids in recipients.items():
+            index = publication.fragment_index
+            updates = ((who, self.members[who].fragments[index].merged_update) for who in learner_ids)
+            merged = tuple((who, update_id) for who, update_id in updates if update_id)
+            closed = self.open_rounds.closed_for(learner_ids, index)
+            message = replace(publication, merged_updates=merged, closed_round=closed)
+            self._actions.append(Send(tuple(learner_ids), message))
 
     def _next_deadline(self, now: float) -> float | None:
         deadlines = self.open_rounds.deadlines() + self._ending.deadlines() + self.members.deadlines()

@@ -3,6 +3,9 @@
 Learners that are in touch apply each other's progress, so their updates are increments of one model. The outer step
 takes its coefficients from all working learners, and a round that holds only some of them takes a part of that step.
 
+An update that spans several merges of the others is not such an increment, and is averaged in like a diverged model.
+Either way, it is weighed against the work that was merged meanwhile, whether or not those learners are still there.
+
 This module measures the work. The equations are in algorithm/weighting.py and algorithm/divergence.py.
 """
 
@@ -10,23 +13,15 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
 
 from hf_diloco.algorithm.divergence import share_of_diverged
 from hf_diloco.algorithm.weighting import share_of_step, step_scale
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Update, Version
-from hf_diloco.protocol.syncer.member_states import OUT_OF_WORK, Connection
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 
-
-class _Counted(NamedTuple):
-    """The work in an update, with its tokens discounted."""
-
-    fragment_index: int
-    steps: int
-    tokens: float
-    diverged_at: int | None
+_DELAYED_INTERVALS = 2.5  # between a learner that takes part in every second merge, and one in every third
 
 
 class WorkShares:
@@ -49,42 +44,45 @@ class WorkShares:
         self._members = members
         self._initial = list(initial)
 
-    def of_merge(self, received: Mapping[int, Update], now: float, discounts: Mapping[int, float]) -> Shares | None:
+    def diverged_at(self, member: Member, update: Update, num_intervals: float) -> int | None:
+        """Return the ``diverged_at`` of an update that took ``num_intervals`` from its first step to its arrival."""
+        if update.diverged_at is not None or self._config.on_arrival == "overwrite":
+            return update.diverged_at
+        is_delayed = num_intervals > _DELAYED_INTERVALS and self._tokens_since_merge(member, update) > 0
+        return update.anchor.outer_step if is_delayed else None
+
+    def of_merge(self, updates: Mapping[int, Update]) -> Shares | None:
         """Return the shares of a merge, given its updates by learner. ``None`` selects the paper's rule."""
         if self._config.on_arrival == "overwrite":
             return None
-        updates = {
-            who: _Counted(one.fragment_index, one.steps, one.tokens * discounts.get(who, 1), one.diverged_at)
-            for who, one in received.items()
-        }
         increments = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is None}
         diverged_share = self._diverged_share(updates)
         if not increments:
             return Shares(len(updates), 0.0, diverged_share)
-        rates = self._token_rates(updates, now)
-        scale = step_scale(share_of_step(increments, rates), self._config.merge)
-        return Shares(max(len(rates.keys() - discounts.keys()), 1), scale * (1 - diverged_share), diverged_share)
+        rates = self._token_rates(updates)
+        share = share_of_step(increments, rates)
+        num_tokens = sum(update.tokens for update in increments.values())
+        num_missed = min(self._tokens_since_merge(self._members[who], one) for who, one in increments.items())
+        # Learners that have left or finished lack a rate, but have taken their part of the step already.
+        part_left = min(num_tokens / (num_tokens + num_missed) / share, 1.0)
+        scale = step_scale(share, self._config.merge) * part_left
+        return Shares(len(rates), scale * (1 - diverged_share), diverged_share)
 
-    def _token_rates(self, updates: Mapping[int, _Counted], now: float) -> dict[int, float]:
+    def _token_rates(self, updates: Mapping[int, Update]) -> dict[int, float]:
         """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
-        rates = {
-            member.learner_id: member.tokens / member.steps / member.step_seconds
-            for member in self._members.present
-            if member.steps
-            and member.activity not in OUT_OF_WORK
-            and member.learner_id not in updates
-            and self._is_awaited(member)
-        }
+        others = [one for one in self._members.working if one.learner_id not in updates and self._is_awaited(one)]
+        rates = {one.learner_id: one.tokens / one.steps / one.step_seconds for one in others if one.steps}
         for learner_id, update in updates.items():
             if update.diverged_at is None:
                 rates[learner_id] = update.tokens / update.steps / self._members[learner_id].step_seconds
-        # After a restart of the syncer, the learners that have yet to reconnect have been training too.
-        unheard = [
-            learner_id for learner_id in self._members.may_return(now) if not self._members[learner_id].incarnation
-        ]
-        return dict.fromkeys(unheard, statistics.fmean(rates.values())) | rates
+        # After a restart of the syncer, the learners that have yet to report a step have been training too.
+        return dict.fromkeys((one.learner_id for one in others), statistics.fmean(rates.values())) | rates
 
-    def _diverged_share(self, updates: Mapping[int, _Counted]) -> float:
+    def _tokens_since_merge(self, member: Member, update: Update) -> int:
+        """Return the number of tokens that were merged into a fragment since a learner's previous update."""
+        return self.num_tokens[update.fragment_index] - member.fragments[update.fragment_index].num_tokens_merged
+
+    def _diverged_share(self, updates: Mapping[int, Update]) -> float:
         diverged = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is not None}
         if not diverged:
             return 0.0
@@ -92,11 +90,12 @@ class WorkShares:
         total = sum(update.tokens for update in updates.values())
         return share_of_diverged(sum(update.tokens for update in diverged.values()), total, missed)
 
-    def _tokens_missed(self, member: Member, update: _Counted) -> float:
+    def _tokens_missed(self, member: Member, update: Update) -> float:
         """Return the number of tokens that were merged into a fragment since a learner diverged from it."""
         assert update.diverged_at is not None
         index = update.fragment_index
-        counted = self.num_tokens[index] - member.fragments[index].num_tokens_applied
+        num_unapplied = self.num_tokens[index] - member.fragments[index].num_tokens_applied
+        counted = max(num_unapplied, self._tokens_since_merge(member, update))
         # For the time before this syncer process, assume that each other learner trained as fast as this one.
         num_uncounted_steps = max(self._initial[index].outer_step - update.diverged_at, 0)
         others = [other for other in self._members.values() if other is not member]

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.link_meter import NOISE_SECONDS
-from hf_diloco.protocol.messages import Message, Probe, Stamped, Version
+from hf_diloco.protocol.messages import Message, Probe, Stamped
 from hf_diloco.protocol.syncer.link_policy import (
-    ORDINARY_DOWNLOAD,
+    MAX_LOAD,
     LinkPlan,
     LinkSteps,
-    Role,
     UploadPlan,
+    allows_lagging,
+    finest_format,
     plan_links,
     relative_size,
 )
-from hf_diloco.protocol.syncer.member_states import FINISHED, OUT_OF_WORK
+from hf_diloco.protocol.syncer.member_states import FINISHED, OUT_OF_WORK, Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
-_CATCH_UP_LOAD = 0.5  # the part of its download that new merges take while a learner catches up
 _TOLERANCE = 0.08  # smaller changes of a measurement are ignored; the plan leaves more room than this on each link
 
 
@@ -39,16 +39,17 @@ class Traffic:
         self.plan = LinkPlan(config.wire_format, config.sync_every)
         self.step_seconds = 1.0
         self.min_interval = 0.0
+        self._interval: float = config.sync_every  # at present
         self._config = config
         self._members = members
-        self._model_bytes = 0  # in bf16
+        self.model_bytes = 0  # in bf16
         self._links: dict[int, LinkSteps] = {}
         self._planned_for: object = None  # the arguments of the last `plan_links`
         self._refreshed_for: tuple[int, list[int]] | None = None  # the outer step and the present learners
 
     def set_model(self, shapes: Iterable[Sequence[int]]) -> None:
         """Set the size of the model from the shapes of its trainable tensors."""
-        self._model_bytes = 2 * sum(math.prod(shape) for shape in shapes)
+        self.model_bytes = 2 * sum(math.prod(shape) for shape in shapes)
 
     def record(self, member: Member, message: Message, now: float) -> None:
         """Record what the arrival of a message says about a learner's link."""
@@ -77,26 +78,20 @@ class Traffic:
             self._planned_for = links, wanted_interval, idle
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle)
         if self._config.is_automatic("sync_every"):
-            self.min_interval = max([self.plan.min_interval, *map(self._catch_up_interval, measured)])
-
-    def _catch_up_interval(self, member: Member) -> float:
-        """Return the interval at which a learner that has joined late or fallen behind has the room to catch up."""
-        download_steps = self._links[member.learner_id].download * relative_size(self.plan.download_format)
-        if not download_steps or self.upload_plan(member).role is Role.TOO_SLOW or not member.is_catching_up:
-            return 0.0
-        return download_steps / _CATCH_UP_LOAD
+            self.min_interval = self.plan.min_interval
+        self._interval = max(wanted_interval, self.plan.min_interval)
 
     def _link_steps(self, member: Member) -> LinkSteps:
         upload = self.model_seconds(member.upload_meter.seconds_per_byte) / self.step_seconds
         download = self.model_seconds(member.download_seconds_per_byte) / self.step_seconds
-        if member.download_seconds_per_byte is None:  # assume a symmetric link, but do not slow the run for a guess
-            download = min(upload, ORDINARY_DOWNLOAD * self._config.sync_every)
+        if member.download_seconds_per_byte is None:
+            download = upload
         before = self._links.get(member.learner_id, LinkSteps())
         return LinkSteps(_steady(upload, before.upload), _steady(download, before.download))
 
     def model_seconds(self, seconds_per_byte: float | None) -> float:
         """Return the time to transfer the model in bf16, or 0 if it is unknown or a busy host could explain it."""
-        seconds = self._model_bytes * (seconds_per_byte or 0.0)
+        seconds = self.model_bytes * (seconds_per_byte or 0.0)
         return seconds if seconds > max(_MIN_MODEL_SECONDS, NOISE_SECONDS * self._config.num_fragments) else 0.0
 
     def upload_plan(self, member: Member) -> UploadPlan:
@@ -110,9 +105,17 @@ class Traffic:
 
     def is_awaited(self, member: Member) -> bool:
         """Return whether a learner is asked when a round opens, as opposed to ahead of time."""
-        if member.to_merge or member.activity in OUT_OF_WORK:
+        if member.connection is Connection.LEAVING or not self._members.working:
             return True
-        return not member.upload_meter.is_probing and self.upload_plan(member).role is Role.AWAITED
+        return not member.upload_meter.is_probing and self.upload_plan(member).is_awaited
+
+    def can_help(self, member: Member) -> bool:
+        """Return whether a learner's link is fast enough for its work to be worth the data that it takes."""
+        return self.upload_plan(member).needed_speedup is None
+
+    def delivery_steps(self, member: Member) -> float:
+        """Return how many steps a learner's link needs to deliver an update of every fragment."""
+        return self.upload_seconds(member) * self._config.num_fragments / self.step_seconds
 
     def is_free(self, member: Member, now: float, num_planned: int = 0) -> bool:
         """Return whether an update that is requested now, after ``num_planned`` others, would not wait for the link."""
@@ -126,36 +129,35 @@ class Traffic:
             backlog_seconds += sum(request.upload_seconds for request in others)
         return backlog_seconds <= (self._config.overlap_steps + member.apply_lag_steps) * member.step_seconds
 
-    def limit_catch_up(
-        self, member: Member, outdated: Collection[int], previous: Sequence[Version | None]
-    ) -> Collection[int]:
-        """Return the ``outdated`` fragments to send now. A slow link catches up on one at a time.
+    def download_fits(self, member: Member, size: float) -> bool:
+        """Return whether a learner can download this multiple of the model in bf16 between two merges."""
+        return self._link_steps(member).download * size / MAX_LOAD <= self._interval
 
-        Otherwise each would be out of date again by the time it had passed the queue. The fragment that is least behind
-        goes first, since it still gets by with a few differences, unless the learner can never catch up on all of them.
-        """
-        download_steps = self._links.get(member.learner_id, LinkSteps()).download
-        if 2 * download_steps <= self.plan.interval or member.activity in FINISHED or not member.healed:  # in fp32
-            return outdated
-        fragments = member.fragments
-        behind = [index for index in outdated if not fragments[index].accepts_difference(previous[index])]
-        selected = [index for index in outdated if index not in behind]
-        if behind and not member.is_catching_up:
-            choose = min if self.upload_plan(member).role is Role.TOO_SLOW else max
-            selected.append(choose(behind, key=lambda index: fragments[index].version or Version(0, 0)))
-        return selected
+    def has_slow_download(self, member: Member) -> bool:
+        """Return whether a learner that misses a merge lags, because whole fragments would take too long."""
+        return allows_lagging(self._config) and not self.download_fits(member, relative_size("fp32"))
 
-    def record_merge(self, fragment_index: int) -> None:
-        """Count a merge as missed by the training learners that cannot follow the merges."""
-        for member in self._members.present:
-            if self.upload_plan(member).role is Role.TOO_SLOW:
-                member.fragments[fragment_index].num_missed += 1
+    def keeps_up(self, member: Member) -> bool:
+        """Return whether a learner can download the shared difference of every merge."""
+        return self.download_fits(member, relative_size(self.plan.download_format))
+
+    def download_format(self, member: Member) -> str:
+        """Return the format of a lagging learner's downloads."""
+        if not self._config.is_automatic("wire_format"):
+            return self._config.wire_format
+        return finest_format(self._link_steps(member).download / self._interval)
+
+    def is_download_free(self, member: Member) -> bool:
+        """Return whether a lagging learner's link could be idle before its next acknowledgement arrives."""
+        model_steps = self._link_steps(member).download * relative_size(self.download_format(member))
+        num_queued = sum(held.in_flight is not None for held in member.fragments) - 1
+        backlog_seconds = num_queued * model_steps * self.step_seconds / self._config.num_fragments
+        return backlog_seconds <= (self._config.overlap_steps + member.apply_lag_steps) * member.step_seconds
 
     def needed_bytes_per_second(self, member: Member) -> float | None:
-        """Return the download rate that a learner needs to follow the merges, if its link is too slow for them."""
-        if self.upload_plan(member).role is not Role.TOO_SLOW:
-            return None
-        return self._model_bytes / (self.plan.max_download_steps * self.step_seconds)
+        """Return the download rate of a link that is sped up enough for a learner to help, if it cannot help now."""
+        speedup = self.upload_plan(member).needed_speedup
+        return speedup / member.download_seconds_per_byte if speedup and member.download_seconds_per_byte else None
 
 
 def _steady(measured: float, before: float) -> float:

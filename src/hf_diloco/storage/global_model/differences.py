@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -78,6 +79,11 @@ class RecentDifferences:
     def formats_since(self, base: Version | None) -> list[str]:
         """Return the wire format of each difference in the result of :meth:`since`."""
         return [one.wire_format for one in self._after(base) if one.num_bytes]
+
+    def num_bytes_since(self, base: Version | None) -> float:
+        """Return the size of the result of :meth:`since`, or infinity if ``base`` is too old."""
+        needed = self._after(base)
+        return sum(one.num_bytes for one in needed) if needed else math.inf
 
     def since(self, base: Version | None) -> Tensor | None:
         """Return the differences from ``base`` to the current version, concatenated, or ``None`` if any is gone."""

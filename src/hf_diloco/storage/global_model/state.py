@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -16,6 +17,7 @@ from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.arrival import rebased
 from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size
 from hf_diloco.algorithm.divergence import average_in_
+from hf_diloco.algorithm.grid import encode_exactly, round_to_grid_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.algorithm.weighting import token_weight, update_weight
@@ -24,8 +26,20 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 from hf_diloco.kernels import arithmetic_for
-from hf_diloco.protocol.messages import Formats, Publication, Shares, Update, Version
+from hf_diloco.protocol.messages import (
+    EXACT_FORMAT,
+    CatchUp,
+    Formats,
+    KeptCopies,
+    Publication,
+    Rounding,
+    Shares,
+    Update,
+    Version,
+)
 from hf_diloco.protocol.shard_messages import FragmentInfo
+from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
+from hf_diloco.storage.global_model.copies import INITIAL, HeldCopies
 from hf_diloco.storage.global_model.differences import RecentDifferences
 from hf_diloco.storage.global_model.gate import FragmentGate
 from hf_diloco.storage.global_model.published import PublishedTensors
@@ -66,6 +80,7 @@ class GlobalState:
         incarnation: The sequence number of this syncer process, which increases with every restart.
         owned: The indices of the fragments on this shard (default: all). For other fragments, only metadata is stored.
         store_remote: A callback that stores the initial parameters of a fragment that belongs to another shard.
+        directory: The directory in which to store the copies that lagging learners hold.
     """
 
     def __init__(
@@ -76,7 +91,9 @@ class GlobalState:
         *,
         owned: Sequence[int] | None = None,
         store_remote: Callable[[int, Tensor], None] | None = None,
+        directory: Path | None = None,
     ) -> None:
+        self.copies = HeldCopies(directory)
         self.layout = layout
         self.owned = range(layout.num_fragments) if owned is None else owned
         self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
@@ -241,6 +258,36 @@ class GlobalState:
         self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
+    def keep_copies(self, fragment_index: int, kept: KeptCopies) -> None:
+        """Store the published value of a fragment for the learners that need it after the next merge."""
+        published = self.published[fragment_index]
+        self.copies.keep_only(fragment_index, kept.old)
+        if not self.merged[fragment_index]:
+            self.copies.save(fragment_index, INITIAL, published)
+        for learner_id in kept.new:
+            self.copies.save(fragment_index, learner_id, published, self.versions[fragment_index])
+
+    def round_final(self, fragment_index: int, version: Version, initial: Tensor | None) -> None:
+        """Publish a version that lagging learners can download exactly. Without ``initial``, it is unchanged."""
+        published = self.published[fragment_index]
+        value = self.values[fragment_index].copy_(published)
+        if initial is not None:
+            round_to_grid_(value, initial)
+        difference = encode(value, "fp32", minus=published)
+        published.add_(difference.view(torch.float32))
+        self.differences[fragment_index].add(self.versions[fragment_index], difference, "fp32")
+        self.note_merge(fragment_index, FragmentInfo(version, digest(published), {}))
+
+    def approximate(self, value: Tensor, held: Tensor | None, wire_format: str) -> tuple[Tensor, Tensor]:
+        """Encode ``value``, relative to ``held`` if given. Return the payload and what a learner decodes from it."""
+        if held is None:
+            payload = encode(value, wire_format)
+            return payload, decode(payload, wire_format, value.shape)
+        payload = self.arithmetic.encode_difference(value, held, wire_format)
+        copy = new_buffer(len(value))
+        self.arithmetic.advance(held, Encoded(payload, wire_format, len(value)), None, copy, None)
+        return payload, copy
+
     def offload_difference(self, fragment_index: int, read: Callable[[], Tensor | None]) -> None:
         """Evict a fragment's last parameter difference from memory. ``read`` is called to reload it when needed."""
         self.differences[fragment_index].stored(read)
@@ -254,6 +301,8 @@ class GlobalState:
 
     def fill(self, message: Publication) -> tuple[Publication, Tensor]:
         """Fill in a ``Publication`` message and return it with its payload: differences or the full parameters."""
+        if message.catch_up is not None:
+            return self._fill_for_one(message, message.catch_up)
         index = message.fragment_index
         if (differences := self.differences[index].since(message.base)) is not None:
             *earlier, last = self.differences[index].formats_since(message.base) or [self._config.wire_format]
@@ -262,6 +311,36 @@ class GlobalState:
         payload, wire_format = self.payload(index, full=True)
         message = replace(message, base=None, wire_format=wire_format, digest=self.digests[index])
         return message, _NO_CHANGE if message.is_offer else payload
+
+    def _fill_for_one(self, message: Publication, request: CatchUp) -> tuple[Publication, Tensor]:
+        """Encode the difference from a learner's copy, and store the copy that results."""
+        index = message.fragment_index
+        published = self.published[index]
+        shared = replace(message, catch_up=None, base=None if request.is_rounded else message.base)
+        held = self._held_copy(index, message.base, request)
+        is_final = request.wire_format == EXACT_FORMAT
+        wire_format = PRECISE_FORMAT if is_final else request.wire_format
+        if held is None:  # a whole model that is rounded more coarsely is not worth training
+            wire_format = max(wire_format, PRECISE_FORMAT, key=relative_size)
+        if self.differences[index].num_bytes_since(shared.base) <= encoded_size(len(published), wire_format):
+            self.copies.save(index, request.learner_id, published, message.version)
+            return self.fill(shared)
+        if is_final:
+            initial = self.copies.load(index, INITIAL)
+            if held is None or initial is None or message.base is None:
+                return self.fill(shared)
+            message = replace(message, wire_format=EXACT_FORMAT, digest=self.digests[index])
+            return message, encode_exactly(published, held, initial)
+        payload, copy = self.approximate(published, held, wire_format)
+        self.copies.save(index, request.learner_id, copy, message.version)
+        rounding = Rounding(wire_format, is_difference=held is not None)
+        return replace(message, wire_format=wire_format, digest=digest(copy), rounding=rounding), payload
+
+    def _held_copy(self, fragment_index: int, version: Version | None, request: CatchUp) -> Tensor | None:
+        if version is not None:
+            return self.copies.load(fragment_index, request.learner_id, version)
+        initial = self.copies.load(fragment_index, INITIAL)
+        return initial if initial is not None and digest(initial) == request.digest else None
 
     def release_optimizer(self) -> None:
         """Free the outer optimizer state. Merging and checkpointing are no longer possible afterwards."""

@@ -89,10 +89,8 @@ def _obstacle(saved: SavedWork, account: Account, rounds: Rounds, num_data_recor
 
 def _last_update_id(learner_id: int, index: int, rounds: Rounds, merged: Sequence[Mapping[int, str]]) -> str:
     """Return the id of the learner's last update that a fragment includes, or will include when its round closes."""
-    open_round = rounds.open_rounds.get(index)
-    if open_round is not None and learner_id in open_round.updates:
-        return open_round.updates[learner_id].update_id
-    return merged[index].get(learner_id, "")
+    waiting = rounds.open_rounds.update_of(learner_id, index)
+    return waiting.update_id if waiting else merged[index].get(learner_id, "")
 
 
 def _warning(account: Account, rounds: Rounds, num_steps: int, reason: str) -> str:

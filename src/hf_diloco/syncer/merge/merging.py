@@ -27,9 +27,9 @@ class CheckedUpdate(NamedTuple):
     row_norms: Tensor
     norm: float
 
-    def in_round(self, round_id: ms.RoundId | None) -> CheckedUpdate:
-        """Return the update as part of a later round, or unchanged for ``None``."""
-        return self if round_id is None else self._replace(update=replace(self.update, round=round_id))
+    def in_round(self, round_id: ms.RoundId | None, diverged_at: int | None) -> CheckedUpdate:
+        """Return the update as the coordinator has accepted it. Without ``round_id``, it stays in its own round."""
+        return self._replace(update=replace(self.update, round=round_id or self.update.round, diverged_at=diverged_at))
 
 
 class MergeExecutor:

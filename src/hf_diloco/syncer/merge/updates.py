@@ -43,7 +43,6 @@ def participant(
     weight: float,
     norm: float,
     learning_rate: float | None = None,
-    discount: float = 1.0,
 ) -> events.Participant:
     """Build the event tape record of one learner's contribution to a merge."""
     return events.Participant(
@@ -59,7 +58,6 @@ def participant(
         weight=weight,
         norm=norm,
         diverged_at=update.diverged_at,
-        discount=discount,
         wire_format=update.wire_format,
     )
 
@@ -177,9 +175,10 @@ class Updates:
         self._arrived = None
         assert arrived is not None
         learner_id = arrived.learner_id
-        message = arrived.update
-        weight = self._state.weight(message) * action.discount
-        self._command(message.fragment_index, sm.AddUpdate(arrived.ticket, weight, action.stale_anchor, action.round))
+        message = replace(arrived.update, diverged_at=action.diverged_at)
+        weight = self._state.weight(message)
+        command = sm.AddUpdate(arrived.ticket, weight, action.stale_anchor, action.round, action.diverged_at)
+        self._command(message.fragment_index, command)
         collected = self._collected.setdefault(action.round or message.round, _Collected(message.fragment_index))
         collected.bytes_received += arrived.num_bytes
         account = self._ledger.account(learner_id)
@@ -193,7 +192,6 @@ class Updates:
                 weight=weight,
                 norm=arrived.norm,
                 learning_rate=account.learning_rate,
-                discount=action.discount,
             )
         )
 
@@ -209,10 +207,10 @@ class Updates:
         self._compare(action.round)
         self._merging[action.round] = action
         index = action.fragment_index
-        self._command(
-            index,
-            sm.Merge(action.round, index, action.version, dict(action.participants), action.shares, action.formats),
-        )
+        self._collected.setdefault(action.round, _Collected(index))  # the final rounding has no updates
+        updates = dict(action.participants)
+        command = sm.Merge(action.round, index, action.version, updates, action.shares, action.formats, action.copies)
+        self._command(index, command)
         return self.poll()
 
     def poll(self) -> list[events.Round]:

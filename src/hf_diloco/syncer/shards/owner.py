@@ -18,6 +18,7 @@ from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.storage.global_model.copies import INITIAL
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, Written
 from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
@@ -141,7 +142,7 @@ class FragmentOwner:
         checked, release, check_seconds = self._held.pop(command.ticket)
         started_at = time.monotonic()
         assert checked is not None
-        checked = checked.in_round(command.round)
+        checked = checked.in_round(command.round, command.diverged_at)
         norm = self._executor.add(checked, command.weight, stale_anchor=command.stale_anchor)
         collected = self._rounds.setdefault(checked.update.round, _Round())
         collected.norms.append(norm)
@@ -151,14 +152,21 @@ class FragmentOwner:
     def _merge(self, command: sm.Merge) -> None:
         index = command.fragment_index
         started_at = time.monotonic()
-        collected = self._rounds[command.round]
+        collected = self._rounds.setdefault(command.round, _Round())
         collected.requested_at = collected.requested_at or started_at
         if not self.state.gate.begin_merge(index):
             self._waiting.append(command)
             return
         self._cached.pop(index, None)
         self._evict_differences()
-        self._executor.merge(command.round, index, command.version, command.updates, command.shares, command.formats)
+        if command.copies is not None:
+            self.state.keep_copies(index, command.copies)
+        if command.updates:
+            self._executor.merge(
+                command.round, index, command.version, command.updates, command.shares, command.formats
+            )
+        else:
+            self.state.round_final(index, command.version, self.state.copies.load(index, INITIAL))
         del self._rounds[command.round]
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)

@@ -24,6 +24,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.storage.fragment_files import fragment_path, read_fragment
+from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, replay_journal
 from hf_diloco.storage.run_directory import RunDirectory
@@ -193,6 +194,7 @@ class ShardService:
                 raise ConfigError(command.reason)
             case sm.Dismiss():
                 logger.info("[shard %d] The run has finished.", self._index)
+                HeldCopies(self._storage.directory.path).clear()
                 self.stop()
             case sm.Admit():
                 self._run_id = command.run_id
@@ -267,7 +269,9 @@ class ShardService:
 
     def _load(self, assign: sm.Assign, checkpoint: ShardCheckpoint) -> None:
         run_spec = RunSpec.from_dict(assign.terms)
-        state = GlobalState(run_spec.layout, run_spec.config, owned=sorted(assign.committed))
+        state = GlobalState(
+            run_spec.layout, run_spec.config, owned=sorted(assign.committed), directory=self._storage.directory.path
+        )
         for index, info in checkpoint.fragments.items():
             state.load_fragment(index, read_fragment(fragment_path(checkpoint.path, index), info))
         journal = Journal(self._storage.directory.journal, self, overlap=True)

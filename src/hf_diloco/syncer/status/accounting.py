@@ -326,7 +326,9 @@ class Ledger:
             )
         self.num_merges += 1
         self.num_participants += len(participants)
-        self.last_participants = sorted(participant.learner_id for participant in participants)
+        self.last_participants = (
+            sorted(participant.learner_id for participant in participants) or self.last_participants
+        )
 
     @property
     def best_evaluation(self) -> Evaluation | None:
