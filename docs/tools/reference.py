@@ -14,7 +14,7 @@ import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig, errors
 from hf_diloco.cli.app import make_app
 from hf_diloco.cli.options import as_flags
-from hf_diloco.core.settings import MAY_CHANGE, PRESETS
+from hf_diloco.core.settings import MAY_CHANGE, PRESETS, shown_default
 from hf_diloco.monitoring.metrics import METRICS
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.storage.status_file import LearnerStatus, Status
@@ -50,7 +50,12 @@ def _settings() -> Iterator[str]:
     yield _table(
         ["Flag and field", "Default", "Can change on resume", "Description"],
         (
-            [_code([*flags[name], name]), str(field.default), "yes" * (name in MAY_CHANGE), field.metadata["help"]]
+            [
+                _code([*flags[name], name]),
+                str(shown_default(name)),
+                "yes" * (name in MAY_CHANGE),
+                field.metadata["help"],
+            ]
             for name, field in SETTINGS.items()
         ),
     )

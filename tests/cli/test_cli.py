@@ -70,7 +70,8 @@ def test_every_setting_has_a_documented_flag(hf_diloco, command):
     for field in dataclasses.fields(SyncerConfig):
         assert f"--{field.name.replace('_', '-')}" in out
         assert field.metadata["help"].split()[0] in out
-    assert "(24)" in out  # defaults are shown
+    assert "(0.8)" in out  # defaults are shown
+    assert "(auto)" in out
     assert out.count("(--num-learners)") == (0 if command == "syncer" else 2)
 
 

@@ -12,6 +12,7 @@ from transformers import HfArgumentParser
 from hf_diloco.core.given_settings import minimal_settings
 from hf_diloco.core.settings import (
     ACCEPT_AUTO,
+    DEFAULTS,
     MAY_CHANGE,
     NOT_GIVEN,
     PRESETS,
@@ -20,6 +21,8 @@ from hf_diloco.core.settings import (
     config_from_stored,
     config_to_dict,
     copy_settings,
+    given_settings,
+    shown_default,
 )
 from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
@@ -99,6 +102,24 @@ def test_stored_runs_keep_their_algorithm(release, tmp_path):
         assert getattr(config, name) == stored.get(name, 0)
     assert not any(map(config.is_automatic, ADAPTED))
     assert config_from_dict(directory.settings_of_run({"merge": "auto"})).merge == DEFAULT.merge
+
+
+def test_run_of_release_0_6_keeps_its_rule_and_still_adapts(tmp_path):
+    config = config_from_dict(RunDirectory(unpack("ec4ff43", "interrupted", tmp_path)).settings_of_run({}))
+    assert given_settings(config) == {"num_fragments": 4, "sync_every": 8, "expected_learners": 2, "num_shards": 2}
+    assert (config.merge, config.is_automatic("wire_format")) == ("balanced", True)
+
+
+def test_stored_default_outlives_a_change_of_the_default(resume):
+    config = config_from_stored(config_to_dict(DEFAULT) | {"merge": "average"})
+    assert given_settings(config) == {}
+    assert resume(replace(config, total_steps=5), sync_every=7).merge == "average"
+
+
+@pytest.mark.parametrize("name", DEFAULTS)
+def test_passing_the_shown_default_changes_nothing(name, resume):
+    given = json.loads(json.dumps({name: shown_default(name)}))
+    assert SyncerConfig(**given) == resume(DEFAULT, **given) == DEFAULT
 
 
 def test_old_run_keeps_its_early_merges_and_adapts_only_on_request(resume):

@@ -7,7 +7,7 @@ import pytest
 import torch
 from whole.in_process_world import World, make_model, parameters
 
-from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, config_to_dict, predates_0_6
+from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, config_to_dict, has_legacy_decay
 from hf_diloco.learner.weight_decay import scale_weight_decay
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
@@ -74,7 +74,7 @@ def test_resumed_run_keeps_its_choice_of_optimizers(tmp_path, is_old, resumed_wi
     directory.config.write_text(json.dumps(stored))
     started = events.to_line(events.Values(learner_id=0, digests=[]))
     directory.tape.write_text(json.dumps({"at": 0.0, **started}) + "\n")
-    assert predates_0_6(config_from_dict(directory.settings_of_run(resumed_with))) == is_old
+    assert has_legacy_decay(config_from_dict(directory.settings_of_run(resumed_with))) == is_old
 
 
 def test_run_of_an_earlier_release_keeps_its_decay():

@@ -18,7 +18,7 @@ from hf_diloco.cli.factories import import_factory
 from hf_diloco.cli.help import show_all_options
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.factories import factory_names
-from hf_diloco.core.settings import ACCEPT_AUTO, AUTO, SyncerConfig, without_auto
+from hf_diloco.core.settings import ACCEPT_AUTO, AUTO, SyncerConfig, shown_default, without_auto
 from hf_diloco.launcher.commands import as_flags as as_flags
 from hf_diloco.launcher.config_file import job_defaults, resolve_defaults, run_settings
 from hf_diloco.launcher.job_options import NAMES, JobOptions
@@ -253,7 +253,7 @@ def _with_group(command: Command, argument: str, annotations: dict[str, Any], po
 
 def _option(field: dataclasses.Field[Any], hint: Any, panel: str, starts_learners: bool) -> Any:
     text = field.metadata["help"]
-    default = _shown(field.default)
+    default = _shown(shown_default(field.name) if field.name in ACCEPT_AUTO else field.default)
     if starts_learners and field.name in _DEFAULT_TO_NUM_LEARNERS:
         text = text.partition(" Default:")[0]
         default = "--num-learners"

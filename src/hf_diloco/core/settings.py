@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
+import functools
 import inspect
 import math
 import typing
@@ -46,20 +48,31 @@ class _DefaultRate(float):
     """Marks a float as a default, so that a preset may replace it."""
 
 
-class _Origin(NamedTuple):
-    """The values that a config filled in, and what they depend on. `dataclasses.replace` passes this to the copy."""
+class _Source(str, enum.Enum):
+    """Where the value of a setting comes from."""
 
-    preset: str | None
-    outer_optimizer: str | None
-    filled: dict[str, Any]
+    GIVEN = "given"
+    DEFAULT = "default"
+    DERIVED = "derived"  # from the preset, another setting, or the defaults at the start of the run
+    LEGACY = "legacy"  # the setting keeps the meaning that it had up to release 0.5
+
+
+class _Choice(NamedTuple):
+    value: Any
+    source: _Source
 
 
 AUTO = "auto"  # as the value of a setting, selects its default
 NOT_GIVEN = "not_given"  # the key under which stored settings list those that the user did not set
+LEGACY = "legacy"  # the key under which they list those with `_Source.LEGACY`
+# The run adapts these settings while they are left at their defaults.
+ADAPTIVE = (
+    "num_fragments", "sync_every", "expected_learners", "wire_format", "finish_wait_seconds",
+    "checkpoint_every_seconds", "max_open_rounds",
+)  # fmt: skip
 OUTER_SETTINGS = ("outer_lr", "outer_momentum", "outer_optimizer")
 # An outer optimizer that the user configures runs as specified, without the additions of the default.
 IMPLIED_BY_OUTER_SETTINGS = {"merge": "rda", "outer_boost": 0.0, "weight_decay_exponent": 0.0}
-_AUTOMATIC_SINCE_0_6 = ("wire_format", "sync_every", "expected_learners")
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
@@ -78,6 +91,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 MAX_SYNCER_SHARDS = 512
 DEFAULT_NUM_FRAGMENTS = DefaultNumber(24)
 DEFAULT_SYNC_EVERY = DefaultNumber(24)
+_type_hints = functools.cache(typing.get_type_hints)
 
 
 def _setting(default: Any, help: str) -> Any:
@@ -103,13 +117,13 @@ class SyncerConfig:
     )
     num_fragments: int = _setting(
         DEFAULT_NUM_FRAGMENTS,
-        "Number of fragments (P) that the parameters are split into. The default adapts to the model's size, from "
-        "1 for a small model or adapter. An explicit value that the model is too small for is an error.",
+        "Number of fragments (P) that the parameters are split into. The default is 24, but adapts to the model's "
+        "size, down to 1 for a small model or adapter. An explicit value that the model is too small for is an error.",
     )
     sync_every: int = _setting(
         DEFAULT_SYNC_EVERY,
-        "Number of steps (H) between two merges of a fragment. Larger values use less bandwidth. By default, merges "
-        "are more frequent early in the run and rarer on slow links; an explicit value applies from the first step.",
+        "Number of steps (H) between two merges of a fragment. Larger values use less bandwidth. The default is 24, "
+        "but lower early in the run and higher on slow links; an explicit value applies from the first step.",
     )
     min_quorum: int = _setting(
         1,
@@ -119,7 +133,7 @@ class SyncerConfig:
     expected_learners: int = _setting(
         DefaultNumber(1),
         "Number of learners to wait for before training starts. If it is given, weight decay and gradient clipping "
-        "assume this many learners for the whole run, instead of following the number that are working.",
+        "assume this many learners for the whole run. Default: wait for one, and follow the number that are working.",
     )
     start_timeout_seconds: float = _setting(
         300.0, "Start without the missing learners this long after the first learner is ready."
@@ -145,8 +159,8 @@ class SyncerConfig:
     )
     outer_lr: float = _setting(
         _DefaultRate(1.0),
-        "Learning rate of the outer optimizer (SGD). On a new run, setting this or outer_momentum, even to the "
-        "default value, also changes the defaults of merge, outer_boost and weight_decay_exponent.",
+        "Learning rate of the outer optimizer (SGD), by default 1. On a new run, setting this or outer_momentum to "
+        "any number also changes the defaults of merge, outer_boost and weight_decay_exponent.",
     )
     outer_momentum: float | None = _setting(
         None,
@@ -161,8 +175,8 @@ class SyncerConfig:
     )
     wire_format: str = _setting(
         _DefaultText("bf16"),
-        "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2. By default, slow links "
-        "switch to smaller formats.",
+        "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2. The default is bf16, but "
+        "slow links switch to smaller formats.",
     )
     total_steps: int | None = _setting(
         None, "Global step at which the run ends. Default: taken from the first learner's script."
@@ -181,7 +195,7 @@ class SyncerConfig:
     )
     finish_wait_seconds: float = _setting(
         DefaultNumber(60),
-        "How long other learners may keep training after the first learner has finished. The default grows to the "
+        "How long other learners may keep training after the first learner has finished. The default is 60, or the "
         "duration of 10 steps if that is longer.",
     )
     link_timeout_seconds: float = _setting(
@@ -189,8 +203,8 @@ class SyncerConfig:
     )
     checkpoint_every_seconds: float = _setting(
         DefaultNumber(60),
-        "Interval between the syncer's background checkpoints. The default grows for a large model or a slow disk, so "
-        "that these checkpoints take at most a tenth of the time. Merges in between are kept in the journal.",
+        "Interval between the syncer's background checkpoints. The default is 60, or as long as needed so that "
+        "these checkpoints take at most a tenth of the time. Merges in between are kept in the journal.",
     )
     keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
     save_every: int | None = _setting(
@@ -251,13 +265,13 @@ class SyncerConfig:
         "Your own outer optimizer, as module:function. The function takes a list of parameters and returns a PyTorch "
         "optimizer. Like outer_lr, it changes other defaults. Default: SGD with outer_lr and outer_momentum.",
     )
-    _origin: InitVar = None  # type: ignore[type-arg]  # Python 3.10 cannot evaluate `InitVar[...]` as a type hint
+    # `dataclasses.replace` passes this on to the copy. Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
+    _origin: InitVar = None  # type: ignore[type-arg]
 
-    def __post_init__(self, origin: _Origin | None) -> None:
-        values = {name: getattr(self, name) for name in DEFAULTS}
-        resolved, not_given = _resolve(with_named_factories(values), origin)
-        filled = {name: resolved[name] for name in not_given}
-        vars(self).update(resolved, _origin=_Origin(resolved["preset"], resolved["outer_optimizer"], filled))
+    def __post_init__(self, origin: dict[str, _Choice] | None) -> None:
+        arguments = with_named_factories({name: getattr(self, name) for name in DEFAULTS})
+        choices = _resolve(without_auto(arguments)) if origin is None else _replace(origin, arguments)
+        vars(self).update({name: choice.value for name, choice in choices.items()}, _origin=choices)
         self._validate()
 
     def _validate(self) -> None:
@@ -309,8 +323,8 @@ class SyncerConfig:
     def _validate_custom_optimizer(self) -> None:
         require(self, "outer_optimizer", is_factory_name(self.outer_optimizer), "of the form module:function")
         is_ignored = {
-            "outer_lr": "outer_lr" not in filled_settings(self),
-            "outer_momentum": "outer_momentum" not in filled_settings(self),
+            "outer_lr": "outer_lr" in given_settings(self),
+            "outer_momentum": "outer_momentum" in given_settings(self),
             "outer_boost": self.outer_boost > 0,
             "merge": self.merge not in ("rda", "rda-per-tensor", "average") and not is_factory_name(self.merge),
         }
@@ -336,15 +350,12 @@ class SyncerConfig:
 
         A run that was started by an earlier release adapts only the settings that that release adapted.
         """
-        if name not in _AUTOMATIC_SINCE_0_6:
-            return isinstance(getattr(self, name), DefaultNumber)
-        is_preset = name in PRESETS.get(self.preset or "", ())
-        return name in filled_settings(self) and not is_preset and getattr(self, name) == DEFAULTS[name]
+        return name in ADAPTIVE and _choices(self)[name].source is _Source.DEFAULT
 
     @property
     def merges_early(self) -> bool:
         """Whether merges are more frequent early in the run."""
-        return isinstance(self.sync_every, DefaultNumber)
+        return _choices(self)["sync_every"].source in (_Source.DEFAULT, _Source.LEGACY)
 
     @property
     def weight_decay_factor(self) -> float:
@@ -359,7 +370,12 @@ class SyncerConfig:
 
 DEFAULTS: dict[str, Any] = {item.name: item.default for item in dataclasses.fields(SyncerConfig)}
 # A mirror may be named "auto", and the length of a run has no default to return to.
-ACCEPT_AUTO = tuple(name for name in MAY_CHANGE if name not in ("mirror", "total_steps"))
+ACCEPT_AUTO = {*MAY_CHANGE, *ADAPTIVE} - {"mirror", "total_steps"}
+
+
+def shown_default(name: str) -> Any:
+    """Return a setting's default as the user would pass it, which is "auto" if no other value has the same effect."""
+    return AUTO if name in (*ADAPTIVE, "outer_lr") else DEFAULTS[name]
 
 
 def is_auto(name: str, value: Any) -> bool:
@@ -378,30 +394,38 @@ def without_auto(given: Mapping[str, Any]) -> dict[str, Any]:
     return explicit
 
 
-def _resolve(values: dict[str, Any], origin: _Origin | None) -> tuple[dict[str, Any], list[str]]:
-    """Return the value in effect for each constructor argument, and the names of those that were not given."""
-    if origin is None:
-        given = without_auto({name: value for name, value in values.items() if not _is_unset(name, value)})
-    else:
-        unchanged = [name for name, value in origin.filled.items() if _is_same(values[name], value)]
-        if (values["preset"], values["outer_optimizer"]) == (origin.preset, origin.outer_optimizer):
-            return {name: _plain(name, value) for name, value in values.items()}, unchanged
-        given = {name: value for name, value in values.items() if name not in unchanged and not _is_unset(name, value)}
-    resolved = {name: _plain(name, value) for name, value in DEFAULTS.items()} | with_implied_settings(given)
-    return resolved, [name for name, default in DEFAULTS.items() if name not in given and _is_unset(name, default)]
+def _resolve(arguments: Mapping[str, Any]) -> dict[str, _Choice]:
+    """Choose the settings of a new run."""
+    given = {name: value for name, value in arguments.items() if not _is_unset(name, value)}
+    choices = {name: _read_argument(name, default) for name, default in DEFAULTS.items()}
+    for name, value in with_implied_settings(given).items():
+        choices[name] = _Choice(value, _Source.GIVEN if name in given else _Source.DERIVED)
+    return choices
+
+
+def _replace(origin: dict[str, _Choice], arguments: Mapping[str, Any]) -> dict[str, _Choice]:
+    """Choose the settings of a copy that `dataclasses.replace` makes."""
+    choices = dict(origin)
+    for name, value in arguments.items():
+        # A caller's literal is never the object that `_plain` created, so passing "bf16" fixes the wire format.
+        is_copied = value is origin[name].value if isinstance(value, str) else _is_equal(value, origin[name].value)
+        if not is_copied:
+            choices[name] = _read_argument(name, value)
+    if all(choices[name].value == origin[name].value for name in ("preset", "outer_optimizer")):
+        return choices
+    return _resolve({name: value for name, (value, source) in choices.items() if source is _Source.GIVEN})
+
+
+def _read_argument(name: str, value: Any) -> _Choice:
+    return _Choice(_plain(name, value), _Source.DEFAULT if _is_unset(name, value) else _Source.GIVEN)
 
 
 def _is_unset(name: str, value: Any) -> bool:
-    if value is None:
-        return DEFAULTS[name] is None
-    return isinstance(value, DefaultNumber | _DefaultText | _DefaultRate)
+    return isinstance(value, DefaultNumber | _DefaultText | _DefaultRate) or _is_equal(value, DEFAULTS[name])
 
 
-def _is_same(value: Any, filled: Any) -> bool:
-    """Return whether `dataclasses.replace` copied a filled-in value, as opposed to being passed an equal one."""
-    if isinstance(filled, str):
-        return value is filled  # `_plain` created this object, so it is not a caller's literal
-    return type(value) is type(filled) and bool(value == filled)
+def _is_equal(value: Any, other: Any) -> bool:
+    return type(value) is type(other) and bool(value == other)
 
 
 def _plain(name: str, value: Any) -> Any:
@@ -415,20 +439,27 @@ def _plain(name: str, value: Any) -> Any:
     return value
 
 
-def filled_settings(config: SyncerConfig) -> dict[str, Any]:
-    """Return the settings that a default, the preset or another setting supplied. Constant defaults are left out."""
-    origin: _Origin = vars(config)["_origin"]
-    return origin.filled
+def _choices(config: SyncerConfig) -> dict[str, _Choice]:
+    return typing.cast("dict[str, _Choice]", vars(config)["_origin"])
+
+
+def _from_choices(choices: dict[str, _Choice]) -> SyncerConfig:
+    return SyncerConfig(**{name: choice.value for name, choice in choices.items()}, _origin=choices)
+
+
+def given_settings(config: SyncerConfig) -> dict[str, Any]:
+    """Return the settings that the user chose."""
+    return {name: value for name, (value, source) in _choices(config).items() if source is _Source.GIVEN}
+
+
+def has_legacy_decay(config: SyncerConfig) -> bool:
+    """Return whether learners scale the weight decay of the same optimizers as release 0.5."""
+    return _choices(config)["weight_decay_exponent"].source is _Source.LEGACY
 
 
 def num_clipped_together(config: SyncerConfig, num_learners: int) -> int:
     """Return the M of algorithm/clipping.py. With any merge rule but the default, each learner clips by itself."""
     return num_learners if config.merge == "balanced" else 1
-
-
-def predates_0_6(config: SyncerConfig) -> bool:
-    """Return whether an earlier release started a run. Its settings all count as given, unless a resume reset them."""
-    return filled_settings(config).keys() <= set(MAY_CHANGE)
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -448,7 +479,7 @@ def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def require_types(config: Any) -> None:
     """Check each field of a dataclass against its annotation. An int is accepted for a float."""
-    hints = typing.get_type_hints(type(config))
+    hints = _type_hints(config.__class__)
     for name, annotation in annotations_of(config).items():
         value = getattr(config, name)
         try:
@@ -474,35 +505,61 @@ def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings as stored in the run's ``config.json``, with ``None`` for adaptive defaults."""
     settings = dataclasses.asdict(config)
     values = {name: None if isinstance(value, DefaultNumber) else value for name, value in settings.items()}
-    return {**values, NOT_GIVEN: sorted(filled_settings(config))}
+    legacy = [name for name, choice in _choices(config).items() if choice.source is _Source.LEGACY]
+    return {**values, NOT_GIVEN: sorted(values.keys() - given_settings(config)), LEGACY: legacy}
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
     """Create a config from settings or the output of :func:`config_to_dict`. Raise ``ConfigError`` if invalid."""
-    if unknown := values.keys() - {*DEFAULTS, NOT_GIVEN}:
+    return config_from_stored(values) if values.get(NOT_GIVEN) is not None else SyncerConfig(**_settings_in(values))
+
+
+def _settings_in(values: Mapping[str, Any]) -> dict[str, Any]:
+    if unknown := values.keys() - {*DEFAULTS, NOT_GIVEN, LEGACY}:
         raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(DEFAULTS))}.")
-    settings = {name: value for name, value in values.items() if value is not None}
-    if NOT_GIVEN not in settings:
-        return SyncerConfig(**settings)
-    not_given = settings.pop(NOT_GIVEN)
-    if not isinstance(not_given, list):
-        raise ConfigError(f"{NOT_GIVEN} must be a list of settings, not {not_given!r}.")
-    settings = DEFAULTS | with_implied_settings(settings)  # a run that predates outer_boost has none
-    filled = {name: value for name, value in settings.items() if name in not_given}
-    return SyncerConfig(**settings, _origin=_Origin(settings["preset"], settings["outer_optimizer"], filled))
+    return {name: value for name, value in values.items() if name in DEFAULTS and value is not None}
 
 
 def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
-    """Create a config from the settings that any release stored. Those of releases up to 0.5 all count as given."""
-    return config_from_dict({NOT_GIVEN: [], **values})
+    """Create a config from the settings that any release stored. Each keeps its value, even if its default changed."""
+    for key in (NOT_GIVEN, LEGACY):
+        if not isinstance(values.get(key, []), list):
+            raise ConfigError(f"{key} must be a list of settings, not {values[key]!r}.")
+    settings = with_implied_settings(_settings_in(values))  # a run that predates outer_boost has none
+    if NOT_GIVEN in values and LEGACY in values:
+        not_given, legacy = values[NOT_GIVEN], values[LEGACY]
+    else:
+        not_given, legacy = _upgrade(settings, values.get(NOT_GIVEN, []))
+    preset = PRESETS.get(settings.get("preset", ""), {})
+    choices = {}
+    for name in DEFAULTS:
+        default = _plain(name, DEFAULTS[name])
+        value, source = _read_argument(name, settings.get(name, default))
+        if name in legacy:
+            source = _Source.LEGACY
+        elif name in not_given:
+            source = _Source.DEFAULT if _is_equal(value, default) and name not in preset else _Source.DERIVED
+        choices[name] = _Choice(value, source)
+    return _from_choices(choices)
 
 
-def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[str]) -> SyncerConfig:
-    """Return ``config`` with the named settings of ``source``. Those that are automatic there remain so."""
-    changed = {name: getattr(source, name) for name in names}
-    filled = {name: value for name, value in filled_settings(config).items() if name not in changed}
-    filled |= {name: value for name, value in filled_settings(source).items() if name in changed}
-    return dataclasses.replace(config, **changed, _origin=_Origin(config.preset, config.outer_optimizer, filled))
+def _upgrade(settings: Mapping[str, Any], not_given: list[str]) -> tuple[list[str], list[str]]:
+    """Return the lists ``NOT_GIVEN`` and ``LEGACY`` for settings that a release up to 0.6 stored."""
+    if any(name not in MAY_CHANGE for name in not_given):  # 0.6 started the run, as opposed to only resuming it
+        return not_given, []
+    legacy = ["weight_decay_exponent"]
+    if "sync_every" not in settings and "sync_every" not in not_given:
+        legacy.append("sync_every")  # merges early, but does not adapt to the links
+    # Earlier releases did not record what was given, so assume that these values were not.
+    presumed = {"outer_lr": 1.0, **IMPLIED_BY_OUTER_SETTINGS, **PRESETS.get(settings.get("preset", ""), {})}
+    return not_given + [name for name, value in presumed.items() if settings.get(name) == value], legacy
+
+
+def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[str], **given: Any) -> SyncerConfig:
+    """Return ``config`` with the named settings of ``source``, which stay automatic if they are, and with ``given``."""
+    copied = {name: _choices(source)[name] for name in names}
+    explicit = {name: _read_argument(name, DEFAULTS[name] if value is None else value) for name, value in given.items()}
+    return _from_choices(_choices(config) | copied | explicit)
 
 
 if not TYPE_CHECKING:

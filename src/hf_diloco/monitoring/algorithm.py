@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hf_diloco.core.given_settings import given_settings, implied_settings
-from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig
+from hf_diloco.core.given_settings import implied_settings
+from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig, given_settings
 
 
 def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> None:
@@ -13,8 +13,7 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
     message(f"Algorithm: {_merges(config)}; {_outer_optimizer(config)}; {_transfers(config)}.")
     if config.lr_scale != 1:
         message(f"The learning rate of all learners is multiplied by {config.lr_scale:g} (--lr-scale).")
-    given = given_settings(config)
-    causes = [_flag(name) for name in OUTER_SETTINGS if given.get(name) is not None]
+    causes = [_flag(name) for name in OUTER_SETTINGS if name in given_settings(config)]
     implied = implied_settings(config)
     if causes and implied:
         effects = [f"{_flag(name)} {value}" for name, value in implied.items()]

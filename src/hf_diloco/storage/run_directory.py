@@ -22,9 +22,15 @@ import msgspec
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import read_secret_file
-from hf_diloco.core.factories import factory_names
-from hf_diloco.core.given_settings import changed_on_resume, given_settings, without_fixed_waits
-from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, config_from_dict, config_from_stored, config_to_dict
+from hf_diloco.core.given_settings import changed_before_training, changed_on_resume, without_fixed_waits
+from hf_diloco.core.settings import (
+    MAY_CHANGE,
+    SyncerConfig,
+    config_from_dict,
+    config_from_stored,
+    config_to_dict,
+    is_auto,
+)
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
@@ -272,16 +278,13 @@ class RunDirectory:
             ) from error
         resolved = self._resolved_settings()
         settings = config_to_dict(config)
-        if resolved is None:  # nothing was trained, so all settings are resolved again
-            earlier = given_settings(config)
-            for name in factory_names(earlier):  # so that omitting a function that was refused removes it
-                del earlier[name]
-            return config_to_dict(config_from_dict({**earlier, **given}))
+        if resolved is None:
+            return config_to_dict(changed_before_training(config, given))
         for name, value in resolved.items():
             if settings[name] is None:
                 settings[name] = value
         for name, value in given.items():
-            if name not in MAY_CHANGE and value != settings[name]:
+            if name not in MAY_CHANGE and value != settings[name] and not is_auto(name, value):
                 is_unset = settings[name] is None
                 raise ConfigError(
                     f"The run in {self.path} was started {'without' if is_unset else 'with'} ",

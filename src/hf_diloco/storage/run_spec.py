@@ -10,7 +10,7 @@ from typing import Any
 
 from hf_diloco._deprecated import moved_method, renamed
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
-from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, predates_0_6
+from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 from hf_diloco.protocol.link_meter import probe_bytes
@@ -140,7 +140,7 @@ class RunSpec:
             local_mix=config.local_mix,
             weight_decay_factor=config.weight_decay_factor,
             probe_bytes=probe_bytes(self.layout.num_parameters),
-            legacy_decay=predates_0_6(config),
+            legacy_decay=has_legacy_decay(config),
             save_every=config.save_every,
             data=plan,
             syncer_shards=config.syncer_shards,
