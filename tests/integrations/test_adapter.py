@@ -1,5 +1,6 @@
 """Tests for the Trainer adapter: method overrides, global model evaluation and early validation."""
 
+import contextlib
 import copy
 import gc
 import inspect
@@ -7,6 +8,7 @@ import inspect
 import peft
 import pytest
 import torch
+from safetensors.torch import load_file
 from trainers import adapter, make_data, make_model, make_trainer, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
@@ -14,6 +16,7 @@ from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.trainer.checkpoints import saved_position
 
 pytestmark = pytest.mark.fast
 
@@ -133,6 +136,26 @@ def test_early_stopping_does_not_trigger_without_new_merges(tmp_path, scripted):
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), EarlyStoppingCallback(2), **options)
     trainer.train()
     assert trainer.state.global_step == 6
+
+
+def test_checkpoints_of_an_outage_hold_the_local_steps_and_the_best_one_the_global_model(tmp_path, scripted):
+    @contextlib.contextmanager
+    def published(learner):
+        local = head.clone()
+        head.zero_()
+        yield
+        head.copy_(local)
+
+    scripted.has_peers, scripted.published = True, published
+    scripted.work_record = lambda learner: "local" if head.any() else "global"
+    options = {"max_steps": 4, "eval_steps": 1, "save_steps": 1, **BEST}
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), EarlyStoppingCallback(2), **options)
+    head = trainer.model.lm_head.weight.data
+    trainer.train()
+    for step, kind in {1: "global", 2: "local", 3: "local"}.items():
+        checkpoint = f"{trainer.args.output_dir}/checkpoint-{step}"
+        assert load_file(f"{checkpoint}/model.safetensors")["lm_head.weight"].any() == (kind == "local")
+        assert saved_position(TrainerState.load_from_json(f"{checkpoint}/trainer_state.json"))["work"] == kind
 
 
 def test_resaving_does_not_overwrite_best_checkpoint(tmp_path, scripted):

@@ -7,8 +7,9 @@ import json
 import math
 import weakref
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
@@ -32,10 +33,14 @@ class Evaluations:
     def __init__(self, trainer: Trainer) -> None:
         self.is_running = False
         self.is_swapped = False  # the model holds the global parameters for one evaluation
-        self._trainer: Trainer = weakref.proxy(trainer)
+        self._reference = weakref.ref(trainer)
         self.reset()
         Override(trainer, "evaluate", self._evaluate)
         Override(trainer, "_save_checkpoint", self._save_checkpoint)
+
+    @property
+    def _trainer(self) -> Trainer:
+        return cast(Trainer, self._reference())
 
     def reset(self) -> None:
         """Reset the best-model tracking for a new ``train()`` call."""
@@ -77,9 +82,17 @@ class Evaluations:
                 stack.enter_context(self._swapped())
                 if not member.has_new_merges():  # the same model cannot improve
                     stack.enter_context(_without_early_stopping(trainer))
+                    stack.callback(Override(trainer, "_save_checkpoint", partial(self._save_local, stack)).remove)
             original()
         if trainer.state.best_metric != best and _is_best_saved(trainer.state):
             self._is_best_global = is_global
+
+    def _save_local(self, swap: contextlib.ExitStack, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Swap the local parameters back before a save. During an outage, they are the only copy of the new steps."""
+        state = self._trainer.state
+        if state.best_global_step != state.global_step:  # the best checkpoint must hold the model that was evaluated
+            swap.close()
+        original(*args, **kwargs)
 
     def evaluate_for_syncer(self, member: Membership) -> tuple[float, float] | None:
         """Evaluate the global model for ``--eval-every``, and save it if it is the best so far.

@@ -73,8 +73,8 @@ def _obstacle(saved: SavedWork, account: Account, rounds: Rounds, num_data_recor
         return "this run overwrites unmerged steps"
     if len(saved.fragments) != len(rounds.current):
         return (
-            "the script did not resume from it with the same weights, sharding and data, or it does not hold the "
-            "local weights of an outage"
+            "it does not hold the local weights of an outage (a best checkpoint holds the global ones), or the script "
+            "did not resume from it with the same weights, sharding and data"
         )
     if member is not None and member.connection is Connection.LEFT:
         return "the learner had left the run"
