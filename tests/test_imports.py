@@ -137,6 +137,10 @@ def test_lightweight_modules_do_not_import_torch_or_transformers(code):
     assert not loaded_by(code) & {"torch", "transformers", "accelerate", "datasets", "numpy"}
 
 
+def test_report_counts_tokens_without_importing_torch():
+    assert "torch" not in loaded_by("import hf_diloco.report.timeline")
+
+
 def test_guard_module_does_not_import_heavy_dependencies():
     assert not loaded_by("import hf_diloco.processes.guard") & {"torch", "typer", "rich"}
 

@@ -11,7 +11,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.monitoring.metrics import Tracking, numbers, serve
-from hf_diloco.storage.saved_run import Evaluation
+from hf_diloco.storage.run_totals import Evaluation
 from hf_diloco.syncer.status.accounting import Ledger
 
 pytestmark = pytest.mark.fast

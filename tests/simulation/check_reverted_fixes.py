@@ -79,7 +79,7 @@ REVERTS = {
     ),
     "the report counts undone steps": (
         "report:",
-        Edit("report/timeline.py", "before.merged - num_tokens", "before.merged"),
+        Edit("report/timeline.py", "self._ledger.remove_merged(removed, are_lost=are_lost)", "pass"),
     ),
 }
 

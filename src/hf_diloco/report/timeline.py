@@ -6,7 +6,6 @@ import datetime
 import math
 import statistics
 from array import array
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
@@ -17,6 +16,7 @@ from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.storage import events
 from hf_diloco.storage.status_file import Status, Tokens
+from hf_diloco.syncer.status.accounting import Ledger
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
@@ -103,28 +103,12 @@ class Merge(NamedTuple):
 @dataclass
 class _Learner:
     learner_id: int
-    process: str = ""
     # "gone" before joining and after leaving; "lost" until a reconnect shows whether it was away or dead
     state: str = "gone"
     since: float = 0.0
     last_seen: float = 0.0
     incident: Incident | None = None  # not resolved yet
-
-
-@dataclass
-class _Process:
-    """The token counts of one learner process."""
-
-    trained: float = 0.0
-    merged: float = 0.0
-    discarded: float = 0.0
-    has_ended: bool = False
-    discarding: Incident | None = None  # to which further discarded tokens are added
-    disconnection: Incident | None = None  # loses the unmerged tokens, unless the process reconnects
-
-    @property
-    def unmerged(self) -> float:
-        return max(self.trained - self.merged - self.discarded, 0.0)
+    discarding: Incident | None = None  # to which further discarded tokens of its process are added
 
 
 @renamed(spells="spans")
@@ -147,7 +131,7 @@ class Timeline:
     has_finished: bool = False
     total_steps: int | None = None
     outer_step: int = 0
-    _num_fragments: int = 1
+    _ledger: Ledger = field(default_factory=lambda: Ledger(num_fragments=1))
     _sample_every: int = 1
     _last_merge_at: float = 0.0
     _stalenesses: list[int] = field(default_factory=list)  # since the last sample
@@ -155,11 +139,11 @@ class Timeline:
     _stopped_at: float | None = None  # tape time of the last clean shutdown, until the next start
     _learners: dict[int, _Learner] = field(default_factory=dict)
     _merged_at_step: dict[int, int] = field(default_factory=dict)  # by fragment
-    _processes: dict[str, _Process] = field(default_factory=lambda: defaultdict(_Process))
+    _disconnections: dict[tuple[int, str], Incident] = field(default_factory=dict)  # by learner and process
     _outage: Incident | None = None  # not followed by a merge yet
     tokens_planned: int | None = None
     _totals: Tokens | None = None  # from the status
-    _corrections: Tokens = field(default=Tokens(0.0, 0.0, 0.0))  # what recoveries have changed in the processes' sums
+    _tokens_undone: int = 0
     _recovered_by: int = 0  # the last syncer incarnation that is known to have had the run's parameters
     training_loss: float | None = None  # the last one, from the status
     syncer_seconds: float | None = None  # the uptime of the last syncer process, from the status
@@ -177,7 +161,6 @@ class Timeline:
             events.Checkpoint: self._on_checkpoint,
             events.Finish: self._on_finish,
             events.Layout: self._on_layout,
-            events.Round: self._on_round,
             events.Evaluation: self._on_evaluation,
             events.Applied: self._on_applied,
             events.Refusal: self._on_refusal,
@@ -190,13 +173,17 @@ class Timeline:
             now = event.seconds - self._pauses
             if handle := handlers.get(type(event)):
                 handle(event, now)
+            self._ledger.replay(event)
+            if isinstance(event, events.Round):  # unlike the other handlers, it needs the counts after the event
+                self._on_round(event, now)
             if not isinstance(event, events.Fault):  # a fault can be injected while the syncer is down
                 self.end = now
         for learner in self._learners.values():
             self._set_state(learner, "gone", self.end)
-        for process in self._processes.values():
-            if process.has_ended and process.disconnection is not None:
-                process.disconnection.tokens_lost = process.unmerged
+        for (learner_id, process), incident in self._disconnections.items():
+            account = self._ledger.account(learner_id)
+            if account.has_ended or process != account.incarnation:
+                incident.tokens_lost = account.tokens_held(process)
         self.incidents.sort(key=lambda one: one.at)
         return self
 
@@ -231,24 +218,14 @@ class Timeline:
     @property
     def tokens(self) -> Tokens:
         """The number of merged, pending, lost and undone tokens so far."""
-        if self._totals is not None:
-            return self._totals
-        merged, pending, lost, undone = self._corrections
-        for process in self._processes.values():
-            merged += process.merged
-            lost += process.discarded
-            if process.has_ended:
-                lost += process.unmerged
-            else:
-                pending += process.unmerged
-        return Tokens(merged, pending, lost, undone)
+        return self._totals or self._ledger.tokens._replace(undone=self._tokens_undone)
 
     def _on_recovered(self, event: events.Recovered, now: float) -> None:
         for fork in event.ancestry.forks if event.ancestry else ():
             if fork.incarnation > self._recovered_by:
                 self._on_fork(fork, now)
         self._recovered_by = event.incarnation
-        self._remove_merged(event.tokens_lost, lost=event.tokens_lost)
+        self._ledger.remove_merged(event.tokens_lost, are_lost=True)
         if self._outage is not None:
             self._outage.tokens_lost += event.tokens_lost
         self.outer_step = event.outer_step
@@ -260,13 +237,10 @@ class Timeline:
         self.incidents.append(Incident(now, None, IncidentKind.CONTINUED, f"{fork.kind} at step {fork.outer_step:,}"))
         if fork.tokens_merged is not None:
             removed = self.tokens.merged - fork.tokens_merged
-            lost = max(removed, 0.0) if fork.kind == "restore" else 0.0
-            self._remove_merged(removed, lost=lost, undone=fork.tokens_undone)
-            self.incidents[-1].tokens_lost = lost
-
-    def _remove_merged(self, num_tokens: float, *, lost: float, undone: float = 0.0) -> None:
-        before = self._corrections
-        self._corrections = Tokens(before.merged - num_tokens, 0.0, before.lost + lost, before.undone + undone)
+            are_lost = fork.kind == "restore" and removed > 0
+            self._ledger.remove_merged(removed, are_lost=are_lost)
+            self._tokens_undone += fork.tokens_undone
+            self.incidents[-1].tokens_lost = removed if are_lost else 0.0
 
     def _on_extended(self, event: events.Extended, now: float) -> None:
         self.total_steps = event.total_steps
@@ -294,13 +268,9 @@ class Timeline:
         learner = self._learner(event.learner_id)
         if learner.state in ("recovering", "training"):
             self._on_lost(learner, now, "its connection was replaced")
-        for name, num_tokens in event.saved_tokens.items():
-            self._processes[name].trained = max(self._processes[name].trained, num_tokens)
-        is_same = learner.process == event.incarnation
-        if learner.process and not is_same:
-            previous = self._processes[learner.process]
-            previous.has_ended = True
-            previous.trained += max(event.tokens_lost - previous.unmerged, 0.0)  # its `Leave` may be missing
+        is_same = self._process(learner) == (event.learner_id, event.incarnation)
+        if not is_same:
+            learner.discarding = None
             if learner.state == "lost" and learner.incident is None:
                 self._on_lost(learner, learner.since, "while the syncer was down")
                 self.incidents[-1].noticed_seconds = None  # there was no syncer to detect it
@@ -313,41 +283,37 @@ class Timeline:
         if learner.state == "lost":
             learner.state = "away" if is_same else "dead"
         self._set_state(learner, "recovering", now)
-        learner.process = event.incarnation
         learner.last_seen = now
-        self._processes[learner.process].has_ended = False
-        self._processes[learner.process].disconnection = None
+        self._disconnections.pop((event.learner_id, event.incarnation), None)
+
+    def _process(self, learner: _Learner) -> tuple[int, str]:
+        return learner.learner_id, self._ledger.account(learner.learner_id).incarnation
 
     def _on_discarded(self, event: events.Discarded, now: float) -> None:
-        process = self._processes[self._learner(event.learner_id).process]
-        num_tokens = event.tokens_discarded - process.discarded
+        learner, account = self._learner(event.learner_id), self._ledger.account(event.learner_id)
+        num_tokens = event.tokens_discarded - account.overwritten.get(account.incarnation, 0)
         if num_tokens <= 0:  # a restarted syncer has recorded them again
             return
-        if process.discarding is None:
+        if learner.discarding is None:
             if self._overwrites:
                 what, reason = IncidentKind.OVERWRITTEN, "the run has --on-arrival overwrite"
             else:
                 what, reason = IncidentKind.DISCARDED, "its updates missed their merges, as on a slow link"
-            process.discarding = Incident(now, event.learner_id, what, reason)
-            self.incidents.append(process.discarding)
-        process.discarding.tokens_lost += num_tokens
-        if process.discarding.what is IncidentKind.INVALID_UPDATE:  # later losses have another cause
-            process.discarding = None
-        process.discarded = event.tokens_discarded
-        process.trained = max(process.trained, event.tokens_trained)
+            learner.discarding = Incident(now, event.learner_id, what, reason)
+            self.incidents.append(learner.discarding)
+        learner.discarding.tokens_lost += num_tokens
+        if learner.discarding.what is IncidentKind.INVALID_UPDATE:  # later losses have another cause
+            learner.discarding = None
 
     def _on_leave(self, event: events.Leave, now: float) -> None:
         learner = self._learner(event.learner_id)
-        process = self._processes[learner.process]
-        process.trained = max(process.trained, event.tokens_trained)
         if not event.for_good and not event.evicted:
             self._on_lost(learner, now, event.reason, preempted=bool(event.preempted))
             return
         self._set_state(learner, "gone", now)
-        process.has_ended = True
         what = IncidentKind.EVICTED if event.evicted else IncidentKind.LEFT
         learner.incident = Incident(now, learner.learner_id, what, event.reason.removeprefix("evicted: "))
-        process.disconnection = process.disconnection or learner.incident
+        self._disconnections.setdefault(self._process(learner), learner.incident)
         if event.evicted:  # a learner that left is listed only if it rejoins
             self.incidents.append(learner.incident)
 
@@ -355,7 +321,7 @@ class Timeline:
         noticed = max(at - learner.last_seen, 0.0)
         what = IncidentKind.PREEMPTED if preempted else IncidentKind.DIED
         learner.incident = Incident(at, learner.learner_id, what, reason, noticed_seconds=noticed)
-        self._processes[learner.process].disconnection = learner.incident
+        self._disconnections[self._process(learner)] = learner.incident
         self.incidents.append(learner.incident)
         self._set_state(learner, "lost", at)
 
@@ -371,7 +337,6 @@ class Timeline:
         self.has_finished = not event.stopped
         self.coverage = event.coverage or self.coverage
         for learner in self._learners.values():
-            self._processes[learner.process].has_ended = True
             was_preempted = learner.incident is not None and learner.incident.what is IncidentKind.PREEMPTED
             if learner.state == "lost" and (was_preempted if event.stopped else learner.since >= self._last_merge_at):
                 learner.state = "gone"  # it disconnected because the run ended or was stopped
@@ -383,14 +348,11 @@ class Timeline:
         return self._learners.setdefault(learner_id, _Learner(learner_id))
 
     def _on_layout(self, event: events.Layout, now: float) -> None:
-        self._num_fragments = event.num_fragments
         self.total_steps = event.total_steps
 
     def _on_round(self, event: events.Round, now: float) -> None:
         for participant in event.participants:
-            self._count(participant)
             learner = self._learner(participant.learner_id)
-            learner.process = learner.process or participant.incarnation  # its `Join` may be in a deleted part
             if learner.state == "recovering":
                 self._set_state(learner, "training", now)
                 if learner.incident:
@@ -448,17 +410,12 @@ class Timeline:
         if learner.state == "training":  # a joining learner receives every fragment, however old
             self._stalenesses.append(self.outer_step - event.version.outer_step)
 
-    def _count(self, participant: events.Participant) -> None:
-        process = self._processes[participant.incarnation]
-        process.merged += participant.tokens / self._num_fragments
-        process.trained = max(process.trained, participant.tokens_trained, process.merged)
-
     def _on_refusal(self, event: events.Refusal, now: float) -> None:
         if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
             what = IncidentKind.INVALID_UPDATE if event.rejects_update else IncidentKind.REJECTED
             self._add_incident(Incident(now, event.learner_id, what, event.reason))
             if event.start_over is True:
-                self._processes[self._learner(event.learner_id).process].discarding = self.incidents[-1]
+                self._learner(event.learner_id).discarding = self.incidents[-1]
 
     def _on_fault(self, event: events.Fault, now: float) -> None:
         self.incidents.append(Incident(now, event.learner_id, IncidentKind.INJECTED, event.fault))

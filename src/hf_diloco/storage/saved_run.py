@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from torch import Tensor
@@ -57,27 +57,11 @@ from hf_diloco.storage.rollback import all_checkpoints, fallback_step, is_comple
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import upgrade_metadata
 from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.run_totals import Evaluation, Workload
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
 
 _LINK_FROM_BYTES = 64 << 20  # smaller constants are rewritten, so each checkpoint has an independent copy
-
-
-class Evaluation(NamedTuple):
-    """One evaluation of the global model during training."""
-
-    outer_step: int
-    loss: float
-    score: float  # selects the best evaluation; lower is better
-
-
-class Workload(NamedTuple):
-    """Totals over all merged updates, from which the number of tokens that a run plans to train is estimated."""
-
-    first_step: int  # at which the run began
-    num_steps: int = 0
-    num_tokens: int = 0
-    max_participants: int = 0  # in one merge
 
 
 @dataclass(frozen=True)

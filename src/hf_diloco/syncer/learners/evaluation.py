@@ -12,7 +12,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
-from hf_diloco.storage.saved_run import Evaluation
+from hf_diloco.storage.run_totals import Evaluation
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.status.accounting import Ledger
 

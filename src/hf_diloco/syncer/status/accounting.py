@@ -1,4 +1,4 @@
-"""Counts each learner's trained, merged and lost tokens for status reports and checkpoints."""
+"""Counts each learner's trained, merged and lost tokens for the status, the checkpoints and the report."""
 
 from __future__ import annotations
 
@@ -8,16 +8,19 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hf_diloco.protocol.messages import Hello, Progress
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
-from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.saved_run import Evaluation, Facts, History, Workload
-from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.storage.run_totals import Evaluation, Workload
+from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens
 from hf_diloco.syncer.status.bottleneck import RecentMerges
+
+if TYPE_CHECKING:
+    from hf_diloco.storage.run_spec import RunSpec
+    from hf_diloco.storage.saved_run import Facts, History
 
 _RATE_SECONDS = 120.0  # long enough to span several steps of a large model
 _MIN_RATE_SECONDS = 2.0  # reports arrive in bursts
@@ -83,27 +86,31 @@ class Account:
         """Record that the learner connected, and return the number of tokens lost if its process was restarted."""
         lost_before = self.tokens_lost
         if saved := hello.saved_work:
-            self.count_saved(saved.incarnation, saved.trained.tokens)
+            self.count_trained(saved.incarnation, saved.trained.tokens)
         self.host = hello.host
+        self.connect(hello.incarnation)
+        return max(self.tokens_lost - lost_before, 0)
+
+    def connect(self, process: str) -> None:
+        """Make a process the latest one. The unmerged tokens of any other are lost."""
         has_left, self.has_ended = self.has_ended, False
-        if hello.incarnation != self.incarnation:  # a new process
+        if process != self.incarnation:
             self.num_resumes += has_left and self.incarnation in self.trained
-            self.incarnation = hello.incarnation
+            self.incarnation = process
             self.paused_seconds = 0.0
             self.loss = None
             self.token_rate, self.paused_rate = Rate(), Rate()
-        return max(self.tokens_lost - lost_before, 0)
 
-    def count_saved(self, process: str, num_tokens: int) -> None:
-        """Count the tokens in a process's checkpoint, which it may have been unable to report."""
+    def count_trained(self, process: str, num_tokens: int) -> None:
+        """Record that a process has trained on at least this many tokens."""
         self.trained[process] = max(self.trained.get(process, 0), num_tokens)
 
     def report(self, progress: Progress) -> None:
-        self.trained[self.incarnation] = max(self.trained.get(self.incarnation, 0), progress.tokens)
+        self.count_trained(self.incarnation, progress.tokens)
         self.overwritten[self.incarnation] = progress.tokens_overwritten
         # The learner counts a merge after the syncer does, so it can only be ahead if a recovery has lost merges.
         dropped = math.floor(progress.tokens_accounted - self.merged.get(self.incarnation, 0.0))
-        if dropped > self._tokens_dropped:
+        if dropped > self._tokens_dropped(self.incarnation):
             self.dropped[self.incarnation] = dropped
         self.steps = progress.steps
         self.learning_rate = progress.learning_rate
@@ -117,9 +124,10 @@ class Account:
     def merge(self, participant: events.Participant, num_fragments: int) -> None:
         self.num_late_in_a_row = 0
         process = participant.incarnation
+        self.incarnation = self.incarnation or process  # its `Join` may be in a deleted part of the tape
         merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
         # The learner may have died before reporting its last steps, or the count may come from an older checkpoint.
-        self.trained[process] = max(self.trained.get(process, 0), participant.tokens_trained, math.floor(merged))
+        self.count_trained(process, max(participant.tokens_trained, math.floor(merged)))
 
     @property
     def tokens_trained(self) -> int:
@@ -131,17 +139,17 @@ class Account:
         """Number of tokens whose updates were merged into the global parameters."""
         return round(sum(self.merged.values()))
 
-    @property
-    def _tokens_dropped(self) -> int:
-        return max(self.overwritten.get(self.incarnation, 0), self.dropped.get(self.incarnation, 0))
+    def _tokens_dropped(self, process: str) -> int:
+        return max(self.overwritten.get(process, 0), self.dropped.get(process, 0))
+
+    def tokens_held(self, process: str) -> float:
+        """Return the number of unmerged tokens that a process holds, or held when it ended."""
+        return max(self.trained.get(process, 0) - self.merged.get(process, 0.0) - self._tokens_dropped(process), 0.0)
 
     @property
     def tokens_pending(self) -> float:
         """Number of tokens that the latest process still holds, and that can be merged later."""
-        if self.has_ended:
-            return 0.0
-        last = self.incarnation
-        return max(self.trained.get(last, 0) - self.merged.get(last, 0.0) - self._tokens_dropped, 0.0)
+        return 0.0 if self.has_ended else self.tokens_held(self.incarnation)
 
     @property
     def tokens_lost(self) -> int:
@@ -222,13 +230,43 @@ class Ledger:
                 account.global_step = merge.version.outer_step
                 account.loss = participant.loss
         for participant in (one for merge in history.merges for one in merge.participants):  # including lost merges
-            trained = self.account(participant.learner_id).trained
-            trained[participant.incarnation] = max(trained.get(participant.incarnation, 0), participant.tokens_trained)
+            self.account(participant.learner_id).count_trained(participant.incarnation, participant.tokens_trained)
         for join in history.resumed_joins:
             for process, num_tokens in join.saved_tokens.items():
-                self.account(join.learner_id).count_saved(process, num_tokens)
+                self.account(join.learner_id).count_trained(process, num_tokens)
         for learner_id, incarnation in history.processes.items():
             self.account(learner_id).incarnation = incarnation
+
+    def replay(self, event: events.Event) -> None:
+        """Count an event of the tape as the syncer did when it recorded the event."""
+        match event:
+            case events.Layout():
+                self._num_fragments = event.num_fragments
+            case events.Join():
+                account = self.account(event.learner_id)
+                for process, num_tokens in event.saved_tokens.items():
+                    account.count_trained(process, num_tokens)
+                if (last := account.incarnation) and last != event.incarnation:  # its `Leave` may be missing
+                    num_unrecorded = round(event.tokens_lost - account.tokens_held(last))
+                    account.count_trained(last, account.trained.get(last, 0) + num_unrecorded)
+                account.connect(event.incarnation)
+            case events.Round():
+                self.add_merge(event.participants)
+            case events.Discarded():
+                account = self.account(event.learner_id)
+                account.count_trained(account.incarnation, event.tokens_trained)
+                account.overwritten[account.incarnation] = event.tokens_discarded
+            case events.Leave():
+                account = self.account(event.learner_id)
+                account.count_trained(account.incarnation, event.tokens_trained)
+                account.has_ended = event.for_good or bool(event.evicted)
+            case events.Finish():
+                self.end()
+
+    def remove_merged(self, num_tokens: float, *, are_lost: bool) -> None:
+        """Take the tokens of unknown learners out of the model, as the tape records it for a recovery or a fork."""
+        trained = {} if are_lost else {"": -round(num_tokens)}
+        self._add_to_retired(Account(RETIRED, num_learners=0, trained=trained, merged={"": -num_tokens}), 1)
 
     def stored_in(self, facts: Facts) -> Facts:
         """Return checkpoint metadata from which :meth:`restore` reads the current counts."""
@@ -271,6 +309,14 @@ class Ledger:
         """Number of tokens in the global model."""
         return sum(account.tokens_merged for account in self.accounts.values())
 
+    @property
+    def tokens(self) -> Tokens:
+        """What became of the tokens in all accounts."""
+        merged = self.tokens_merged
+        trained = sum(account.tokens_trained for account in self.accounts.values())
+        lost = sum(account.tokens_lost for account in self.accounts.values())
+        return Tokens(merged, max(trained - merged - lost, 0), lost)
+
     def tokens_planned(self, run_spec: RunSpec) -> int | None:
         """Estimate the tokens of a run by steps in which every learner takes every step. Return ``None`` if unknown."""
         workload, config = self.workload, run_spec.config
@@ -311,7 +357,7 @@ class Ledger:
 
     def _add_to_retired(self, account: Account, sign: int) -> None:
         total = self.accounts.setdefault(RETIRED, Account(RETIRED, num_learners=0, has_ended=True))
-        total.num_learners += sign
+        total.num_learners += sign * account.num_learners
         total.trained = {"": total.tokens_trained + sign * account.tokens_trained}
         total.merged = {"": sum(total.merged.values()) + sign * sum(account.merged.values())}
 
