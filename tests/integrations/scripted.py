@@ -85,7 +85,7 @@ class ScriptedLearner:
             for parameter in self.parameters.trainable.values():
                 parameter.fill_(0.25)
 
-    def finish(self, *, interrupted):
+    def finish(self, *, interrupted, evaluate):
         self.calls.append("finish")
         finishes = self.finishes and not interrupted()
         if finishes:
@@ -129,7 +129,7 @@ class ScriptedLearner:
     def drain(self, reason, seconds):
         return True
 
-    def leave(self, reason, *, drain_seconds, permanently, preempted):
+    def leave(self, reason, *, drain_seconds, permanently, preempted, evaluate=None):
         self.calls.append(f"leave: {reason}" if permanently else f"away: {reason}")
 
     def close(self):

@@ -102,6 +102,7 @@ def test_global_model_is_evaluated_during_training(run, monkeypatch, optim):
     assert all(logs["eval_of_global_model"] for logs in evaluations)
     assert run.syncer.status()["evaluations"][-1][1] == evaluations[-1]["eval_global_loss"]
     assert sum("eval_loss" in logs for logs in trainer.state.log_history) == 10, "the regular evaluations continue"
+    assert run.syncer.status()["saved_model_loss"] == trainer.evaluate()["eval_loss"]
 
 
 @pytest.mark.parametrize(("better", "kept"), [("higher", -1), ("lower", 0)])

@@ -126,6 +126,7 @@ class Script:
         )
         self.job.clocks.append(member.learner.clock)
         member.join()
+        member.shutdown.evaluate = partial(self._evaluate, member)
         self._on_joined(member, saved.get("marks", []))
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
         protect_checkpoints(SimpleNamespace(state=state, args=args), member)
@@ -173,7 +174,7 @@ class Script:
                 self._step(model, batch.inputs, batch.epoch, self._rates(member))
                 state.global_step += 1
                 member.step(loss=1.0)
-                member.evaluate(partial(self._evaluate, member))
+                member.evaluate(member.shutdown.evaluate)
                 if state.global_step % self.scenario.save_steps == 0:
                     self._save(member, model, state)
 

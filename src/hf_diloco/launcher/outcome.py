@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, num_skipped, shorter, steps, tokens_line
+from hf_diloco.monitoring.result import better_model_lines, saved_loss_line, time_lines
 from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.status_file import Status
@@ -56,9 +57,7 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
         trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
     if status.training_loss is not None:
         trained += f"; last training loss {loss(status.training_loss)}"
-    if status.eval_loss is not None:
-        trained += f"; last evaluation loss {loss(status.eval_loss)}"
-    lines += filter(None, [trained, tokens_line(status)])
+    lines += filter(None, [trained, saved_loss_line(status), tokens_line(status), *time_lines(status)])
     return [*lines, f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"]
 
 
@@ -72,6 +71,8 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
             the other learners take over their data.
     """
     lines = [local_save_warning(result.local_saves)] if result.local_saves else []
+    if result.model_dir:
+        lines += better_model_lines(status, result.model_dir.parent)
     if num_skipped(status):
         lines += [f"Some data was skipped: {dataset}" for dataset in status.coverage]
     if status.overlap and status.overlap.unexplained:

@@ -147,6 +147,7 @@ class Exchange:
     # -------------------------------------------------------------------------------- called by the training thread
 
     def open(self) -> None:
+        self.progress.phases.opened_at = time.monotonic()
         self._link.open()
         for thread in self._threads:
             thread.start()

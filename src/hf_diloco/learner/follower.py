@@ -14,7 +14,7 @@ from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import OtherRankError
 from hf_diloco.learner.agreement import Control, Plan
 from hf_diloco.learner.constants import adopt_constants
-from hf_diloco.learner.rank import Rank, never
+from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.state import Operation
@@ -63,14 +63,14 @@ class Follower(Rank):
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Do nothing, because rank 0 reports evaluations."""
 
-    def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
+    def finish(self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None) -> bool:
         """Wait for the run to end, then receive the final global parameters from rank 0."""
         self._interrupted = interrupted
         if self._follow() is Control.ABORT:
             return False
         self.restore()
         self._parameters.load_buffers(self._ranks.share(None))
-        self._ranks.share(None)
+        self._wait_for_goodbye(evaluate)
         return True
 
     def drain(self, reason: str, seconds: float) -> bool:
@@ -80,10 +80,21 @@ class Follower(Rank):
 
     @renamed_arguments(for_good="permanently")
     def leave(
-        self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True, preempted: bool = False
+        self,
+        reason: str,
+        *,
+        drain_seconds: float = 0.0,
+        permanently: bool = True,
+        preempted: bool = False,
+        evaluate: Evaluator | None = None,
     ) -> None:
         """Keep executing the operations planned by rank 0 until it has left the run."""
         self._follow()
+        self._wait_for_goodbye(evaluate)
+
+    def _wait_for_goodbye(self, evaluate: Evaluator | None) -> None:
+        if evaluate is not None and self._ranks.start_vote([False])()[0] and self._follow() is Control.DONE:
+            evaluate()
         self._ranks.share(None)
 
     def _follow(self) -> Control:

@@ -32,7 +32,7 @@ from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
-from hf_diloco.learner.rank import Rank, never
+from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.digests import sample_digest
@@ -433,7 +433,7 @@ class Leader(Rank):
         for text in self._exchange.notices():
             warnings.warn(text, DiLoCoWarning, stacklevel=3)
 
-    def finish(self, *, interrupted: Callable[[], bool] = never) -> bool:
+    def finish(self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None) -> bool:
         """Wait for the run to end while exchanging the remaining updates, then load the final global parameters.
 
         This waits up to ``finish_wait_seconds`` for the other learners. It also waits for a syncer restart.
@@ -454,6 +454,7 @@ class Leader(Rank):
         self._parameters.load_buffers(self._ranks.share(self._exchange.final_buffers))
         check_healed(self._exchange, self._parameters)
         logger.info("[learner %d · step %d] the model holds the global parameters", self.learner_id, self.global_step)
+        self._stay_if_asked(evaluate)
         self._send_goodbye(ms.Goodbye(reason="the run is over"))
         return True
 
@@ -503,11 +504,17 @@ class Leader(Rank):
         self._flush()
         self._drain = Drain(self.learner_id, self._exchange, reason, preempted=True)
         self._until(self._drain.waiter(seconds, self._interrupted))
-        return self._ranks.start_vote([self._drain.is_complete])()[0]
+        return self._ranks.start_vote([self._drain.is_complete and self._exchange.progress.link.stay is None])()[0]
 
     @renamed_arguments(for_good="permanently")
     def leave(
-        self, reason: str, *, drain_seconds: float = 0.0, permanently: bool = True, preempted: bool = False
+        self,
+        reason: str,
+        *,
+        drain_seconds: float = 0.0,
+        permanently: bool = True,
+        preempted: bool = False,
+        evaluate: Evaluator | None = None,
     ) -> None:
         """Send any unmerged progress and disconnect before the run ends. The model keeps its local parameters.
 
@@ -516,6 +523,7 @@ class Leader(Rank):
             drain_seconds: How long to wait for the progress to be merged. Steps that are not merged by then are lost.
             permanently: Whether the learner leaves permanently. The run ends once all learners have left permanently.
             preempted: Whether the learner is shutting down after a signal.
+            evaluate: Evaluates the global model, if the syncer asks for that because the run is stopped.
         """
         self._flush()
         patience_seconds = self._plugin.drain_seconds if self._drain else math.inf
@@ -526,7 +534,29 @@ class Leader(Rank):
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
+        self._stay_if_asked(evaluate)
         self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted), is_hasty=is_hasty)
+
+    def _stay_if_asked(self, evaluate: Evaluator | None) -> None:
+        """Evaluate the model that the syncer saves. See ``syncer.learners.final_evaluation``."""
+        exchange, progress = self._exchange, self._exchange.progress
+        if evaluate is None or not self._ranks.start_vote([progress.link.stay is not None])()[0]:
+            return
+        exchange.send(progress.report())
+        exchange.send_last(ms.Staying())
+        if self._until(self._waits_for_last_model) is Control.DONE:
+            loss, score = evaluate() or (None, None)
+            digests = tuple(fragment.digest for fragment in progress.fragments)
+            step = min(self.global_step, self.total_steps)
+            exchange.send(ms.Evaluated(outer_step=step, loss=loss, score=score, digests=digests))
+
+    def _waits_for_last_model(self) -> Control:
+        progress = self._exchange.progress
+        is_late = time.monotonic() > (progress.suspended_until or math.inf)
+        if progress.link.stay is None or self._exchange.fatal is not None or is_late or self._interrupted():
+            return Control.ABORT
+        self._final_wait.waiting_for("the last merges, to evaluate the saved model")
+        return Control.DONE if isinstance(progress.link.stay, ms.Evaluate) and self._ranks.is_idle else Control.CONTINUE
 
     def _send_goodbye(self, goodbye: ms.Goodbye, *, is_hasty: bool = False) -> None:
         self._exchange.send(self._exchange.progress.report())  # the final token counts

@@ -35,6 +35,9 @@ from hf_diloco.protocol.schedule import Schedule
 logger = logging.getLogger(__name__)
 
 
+Evaluator = Callable[[], tuple[float, float] | None]  # returns the loss and the score of the model, if it can
+
+
 def never() -> bool:
     """Return False. This is the default ``interrupted`` callback."""
     return False

@@ -201,6 +201,7 @@ class Progress(Stamped):
     tokens_accounted: int = 0  # tokens that the learner has seen merged or has discarded, averaged over fragments
     learning_rate: float | None = None  # of its latest step; the largest among the parameter groups
     is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
+    phase_seconds: tuple[float, float, float] | None = None  # that this process spent starting, training and finishing
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -279,6 +280,12 @@ class Evaluated:
     outer_step: int  # the latest outer step known to the learner
     loss: float | None  # None if the learner has no evaluation dataset
     score: float | None  # selects the best model; lower is better
+    digests: tuple[str, ...] = ()  # of the evaluated fragments, in a final evaluation
+
+
+@dataclass(frozen=True, kw_only=True)
+class Staying:
+    """Reports that a learner has sent everything but its goodbye, and waits as :class:`Stay` has told it to."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -456,6 +463,12 @@ class Evaluate:
     """Requests an evaluation of the global model at the learner's next step boundary."""
 
     best_score: float | None  # of the previous evaluations
+    is_final: bool = False  # it answers :class:`Staying`
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stay:
+    """Tells a learner to evaluate the run's last model before it disconnects."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -594,7 +607,7 @@ Message = (
     | SetSchedule | ScheduleApplied | RunAdvanced | TrainedExamples | Probe
     | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
-    | ShardRoutes | Attach | Attached | ShardControl
+    | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying
 )  # fmt: skip
 
 

@@ -25,12 +25,8 @@ def page(timeline: Timeline, title: str) -> str:
     learner_ids = {span.learner_id for span in timeline.spans}
     injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
-    losses = {
-        "last training loss": timeline.training_loss,
-        "last evaluation loss": timeline.evaluations[-1][1] if timeline.evaluations else None,
-    }
     numbers = {
-        **{name: f"{loss:.4f}" for name, loss in losses.items() if loss is not None},
+        **_losses(timeline),
         "merges": f"{timeline.num_merges:,}",
         "longest time without a merge": seconds(timeline.longest_gap_seconds),
         "tokens merged": short(tokens.merged),
@@ -61,6 +57,19 @@ def page(timeline: Timeline, title: str) -> str:
         "Detection time is an upper bound, measured from the learner's last recorded activity.",
         incidents=_table(ranked),
     )
+
+
+def _losses(timeline: Timeline) -> dict[str, str]:
+    losses = {} if timeline.training_loss is None else {"last training loss": f"{timeline.training_loss:.4f}"}
+    if timeline.saved_model_loss is not None:
+        losses["evaluation loss of the saved model"] = f"{timeline.saved_model_loss:.4f}"
+    elif timeline.evaluations:
+        losses["last evaluation loss"] = f"{timeline.evaluations[-1][1]:.4f}"
+        if timeline.is_over:
+            losses["evaluation loss of the saved model"] = "unknown"
+    if better := timeline.better_model:
+        losses[f"lowest evaluation loss, at step {better.outer_step:,}"] = f"{better.loss:.4f}"
+    return losses
 
 
 def _figure(figure: Figure) -> str:

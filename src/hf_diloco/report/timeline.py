@@ -15,7 +15,7 @@ from hf_diloco._deprecated import renamed
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.storage import events
-from hf_diloco.storage.status_file import Status, Tokens
+from hf_diloco.storage.status_file import BetterModel, Status, Tokens
 from hf_diloco.syncer.status.accounting import Ledger
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
@@ -146,6 +146,8 @@ class Timeline:
     _tokens_undone: int = 0
     _recovered_by: int = 0  # the last syncer incarnation that is known to have had the run's parameters
     training_loss: float | None = None  # the last one, from the status
+    saved_model_loss: float | None = None  # likewise
+    better_model: BetterModel | None = None  # likewise
     syncer_seconds: float | None = None  # the uptime of the last syncer process, from the status
     _overwrites: bool = False  # the run has on_arrival="overwrite"
 
@@ -197,6 +199,7 @@ class Timeline:
         self.outer_step = status.outer_step
         self.coverage = status.coverage or self.coverage
         self.training_loss = status.training_loss
+        self.saved_model_loss, self.better_model = status.saved_model_loss, status.better_model
         self.syncer_seconds = status.seconds
         self._list_other_losses(status)
 
@@ -214,6 +217,11 @@ class Timeline:
                 reason = "at this time or earlier"
                 self.incidents.append(Incident(self.end, learner_id, IncidentKind.UNMERGED, reason, tokens_lost=lost))
                 unexplained -= lost
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has finished or is stopped, so that it has saved a model."""
+        return self._stopped_at is not None
 
     @property
     def tokens(self) -> Tokens:

@@ -230,13 +230,17 @@ def checkpoints_by_step(directory: Path) -> dict[int, Path]:
 def prune_checkpoints(directory: Path, keep: int) -> None:
     """Delete all but the newest ``keep`` checkpoints, and log a warning if one cannot be deleted."""
     for path in checkpoint_paths(directory)[:-keep]:
-        # a crash must not leave a partial checkpoint visible
-        hidden = path.with_name(f".{path.name}.deleted.{os.getpid()}")
-        try:
-            path.rename(hidden)
-            shutil.rmtree(hidden)
-        except OSError as error:
-            logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
+        delete_checkpoint(path)
+
+
+def delete_checkpoint(path: Path) -> None:
+    """Delete a checkpoint so that a crash leaves no part of it visible, and log a warning if that fails."""
+    hidden = path.with_name(f".{path.name}.deleted.{os.getpid()}")
+    try:
+        path.rename(hidden)
+        shutil.rmtree(hidden)
+    except OSError as error:
+        logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
 
 
 def check_plain_name(name: str) -> None:

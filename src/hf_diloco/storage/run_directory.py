@@ -69,6 +69,7 @@ class RunDirectory:
         self.joint = self.path / "joint"  # checkpoints kept because of save_every
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
         self.hourly = self.path / "hourly"  # checkpoints kept because of rollback_window_seconds
+        self.evaluated = self.path / "evaluated"  # checkpoints kept because of eval_every
         self.gone_back = self.path / "gone-back"  # checkpoints and journals that a rollback discarded
         self.last_rollback = self.path / "rollback.json"  # while it exists, that rollback is not repeated
         self.mirror_position = self.path / "mirror.json"  # the last upload to the mirror
@@ -257,7 +258,7 @@ class RunDirectory:
     @property
     def checkpoint_kinds(self) -> tuple[Path, ...]:
         """The directories that hold checkpoints. Of two checkpoints of one step, the later directory's is preferred."""
-        return (self.hourly, self.joint, self.checkpoints, self.fallback)
+        return (self.evaluated, self.hourly, self.joint, self.checkpoints, self.fallback)
 
     def settings_of_run(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the run's stored settings, overridden by ``given``. Unset settings have the value ``None``.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
 from typing import NamedTuple
 
 
@@ -11,6 +13,11 @@ class Evaluation(NamedTuple):
     outer_step: int
     loss: float
     score: float  # selects the best evaluation; lower is better
+
+
+def lowest_loss(evaluations: Iterable[Evaluation]) -> Evaluation | None:
+    """Return the evaluation with the lowest finite loss, if there is one."""
+    return min((one for one in evaluations if math.isfinite(one.loss)), key=lambda one: one.loss, default=None)
 
 
 class Workload(NamedTuple):

@@ -18,7 +18,13 @@ from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, prune_journal
-from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, keep_as_hourly, release_fallback
+from hf_diloco.storage.rollback import (
+    is_hourly_due,
+    keep_as_evaluated,
+    keep_as_fallback,
+    keep_as_hourly,
+    release_fallback,
+)
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, keep_for_rollback, save_run
@@ -70,6 +76,8 @@ class Saver:
         self._last_step = 0  # of the last checkpoint that was started
         self._began_at = 0.0
         self._thread: threading.Thread | None = None
+        self.next_evaluated_at = 0.0  # frequent evaluations must not keep the disk busy
+        self._is_evaluated = False  # the last checkpoint that was started
         self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
 
     @property
@@ -98,14 +106,17 @@ class Saver:
         step = min(max(version.outer_step for version in self._state.versions), total_steps)
         return step // every > self._last_step // every
 
-    def begin(self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False) -> None:
+    def begin(
+        self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False, is_evaluated: bool = False
+    ) -> None:
         """Start writing a checkpoint in the background. The previous one must have finished."""
         assert self._thread is None
         self._last_step = facts.outer_step
         self._began_at = time.monotonic()
+        self._is_evaluated = is_evaluated
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
-            target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True
+            target=self._work, args=(facts, remote, is_hourly, is_evaluated), name="hf-diloco checkpoint", daemon=True
         )
         self._thread.start()
 
@@ -125,6 +136,8 @@ class Saver:
         self._thread = None
         config, now = self._run_spec.config, time.monotonic()
         write_seconds = now - self._began_at
+        if self._is_evaluated:
+            self.next_evaluated_at = now + _PAUSE_PER_WRITE * write_seconds
         if isinstance(result, Exception):
             self.due_at = now + min(max(_RETRY_SECONDS, write_seconds), checkpoint_pause_seconds(config, write_seconds))
             raise result
@@ -149,13 +162,13 @@ class Saver:
                     warn_at = time.monotonic() + _WARN_EVERY_SECONDS
                 tape.stopping.wait(_FINAL_RETRY_SECONDS)
 
-    def _work(self, facts: Facts, remote: Remote, is_hourly: bool) -> None:
+    def _work(self, facts: Facts, remote: Remote, is_hourly: bool, is_evaluated: bool) -> None:
         try:
-            self._results.put(self._write(facts, remote, is_hourly))
+            self._results.put(self._write(facts, remote, is_hourly, is_evaluated))
         except DiLoCoError as error:
             self._results.put(error)
 
-    def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False) -> Path:
+    def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False, is_evaluated: bool = False) -> Path:
         directory = self._directory.checkpoints
         try:
             if self._state.remote and self._earlier is not None:
@@ -167,6 +180,8 @@ class Saver:
             keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config)
             if is_hourly:
                 keep_as_hourly(self._directory, path)
+            if is_evaluated:
+                keep_as_evaluated(self._directory, path, facts.evaluations)
             release_fallback(self._directory, path)
             prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory, self._state.num_owned_parameters)

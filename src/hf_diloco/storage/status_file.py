@@ -41,6 +41,14 @@ class Tokens(NamedTuple):
     undone: float = 0.0  # merged, and then discarded by a rollback
 
 
+class BetterModel(Struct, kw_only=True):
+    """An earlier global model whose evaluation loss was clearly lower than that of the saved one."""
+
+    outer_step: int
+    loss: float
+    checkpoint_step: int | None = None  # of the checkpoint that was kept for it
+
+
 class LearnerStatus(Struct, kw_only=True):
     """Status of one learner. Token counts are cumulative across restarts."""
 
@@ -69,6 +77,9 @@ class LearnerStatus(Struct, kw_only=True):
     needed_bytes_per_second: Annotated[float | None, _help("Download rate needed, if its link is too slow.")] = None
     upload_bytes_per_second: Annotated[float | None, _help("Measured upload bandwidth of its link.")] = None
     download_bytes_per_second: Annotated[float | None, _help("Measured download bandwidth of its link.")] = None
+    starting_seconds: Annotated[float | None, _help("Time from joining the run to the first step.")] = None
+    training_seconds: Annotated[float | None, _help("Time from the first step to the end of the latest one.")] = None
+    finishing_seconds: Annotated[float | None, _help("Time spent in the run after the last step.")] = None
 
     @property
     def host_name(self) -> str:
@@ -120,6 +131,8 @@ class Status(Struct, kw_only=True):
     eval_loss: Annotated[float | None, _help("Latest evaluation loss of the global model.")] = None
     evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
     best_evaluation: tuple[int, float] | None = None
+    saved_model_loss: Annotated[float | None, _help("Evaluation loss of the model saved at the end or a stop.")] = None
+    better_model: BetterModel | None = None
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
     mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None
     mirror_error: str | None = None  # why the last upload failed

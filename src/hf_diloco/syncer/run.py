@@ -313,6 +313,9 @@ class RunCoordinator:
                 self._handle(learner_id, message)
             case ms.TrainedExamples():
                 self.overlap.take(learner_id, message)
+            case ms.Staying():
+                self.initial_model.on_leave(learner_id)
+                self.evaluations.final.confirm(learner_id)
             case ms.Evaluated():
                 self.evaluations.record(learner_id, message, self.outer_step)
             case ms.Update():
@@ -414,6 +417,7 @@ class RunCoordinator:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
         arrivals = self._take_reports()
         self._perform(())
+        self.evaluations.final.begin_if_settled()
         if self.evictions.poll(time.monotonic()):
             for learner_id in self.evictions.reasons:
                 self._evict(learner_id)
@@ -482,6 +486,8 @@ class RunCoordinator:
     def _send(self, action: ms.Send) -> None:
         message = action.message
         payload = None
+        if isinstance(message, ms.Released | ms.Suspend):
+            self.evaluations.final.ask_one_of(action.learner_ids)
         if isinstance(message, ms.Released):
             payload = self.initial_model.final_buffers
         if isinstance(message, ms.Start):
@@ -519,7 +525,7 @@ class RunCoordinator:
             self._shards.begin(self.run_spec, self.state)
             self._perform(self.rounds.saved(now))
         if self._may_checkpoint():
-            self.checkpointer.begin_if_due(now)
+            self.checkpointer.begin_if_due(now, self.evaluations.requested_step)
 
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead

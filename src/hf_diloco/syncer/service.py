@@ -160,6 +160,8 @@ class Syncer:
             if self.has_model:
                 self._export()
             self._serve(self._is_over)  # the learners download the final parameters
+            if self.has_model:
+                self._await_final_evaluation()
             has_ended = self._has_served_learners() or self.phase is Phase.AWAITING_EXTENSION
             self._write_status()
             if leave_model is not None:
@@ -180,6 +182,18 @@ class Syncer:
                 self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
+
+    def _await_final_evaluation(self) -> None:
+        """Wait for the loss of the exported model, unless a signal has stopped the syncer."""
+        final = self._run.evaluations.final
+        self._serve(lambda: self._is_over() and not final.is_pending(time.monotonic()))
+        while final.is_running and final.is_pending(time.monotonic()) and not self._num_stops:  # after `hf-diloco stop`
+            self._refresh_status()
+            event = self._pump.receive(_STOP_POLL_SECONDS)
+            if event is not None and event.learner_id == final.staying:
+                self._on_link_event(event)
+            elif isinstance(event, Received):  # the run is saved, so it admits and merges nothing
+                event.release()
 
     def _record_finish(self, *, has_ended: bool) -> None:
         saved = self._resumption.saved

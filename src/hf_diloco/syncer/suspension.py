@@ -35,7 +35,8 @@ class Suspension:
             return True
         awaited = _awaited_learners(run, now)
         if now < self._deadline:
-            return not awaited and run.rounds.phase in (RunPhase.TRAINING, RunPhase.FINISHED)
+            is_settled = not awaited and not run.evaluations.final.awaits_model
+            return is_settled and run.rounds.phase in (RunPhase.TRAINING, RunPhase.FINISHED)
         if awaited:
             tape.warn(f"The run stops without learners {awaited}, which have not left in {self._seconds:g} s.", awaited)
         return True
@@ -56,4 +57,4 @@ def _awaited_learners(run: RunCoordinator, now: float) -> list[int]:
     """Return the learners that are connected, or have just lost their connection without a goodbye."""
     members = run.rounds.members
     returning = {who for who in members.may_return(now) if not run.ledger.account(who).has_ended}
-    return sorted(members.linked(set(members)) | returning)
+    return sorted((members.linked(set(members)) | returning) - {run.evaluations.final.staying})

@@ -88,6 +88,8 @@ class LoopSession:
             own_epoch=lambda: getattr(setup.dataloader, "iteration", 0),
         )
         member.join()
+        evaluate = setup.evaluate
+        member.shutdown.evaluate = evaluate and (lambda: (value := evaluate(), value))
         try:
             self._order = {
                 "seed": state.get("seed", torch.initial_seed()),
@@ -133,8 +135,7 @@ class LoopSession:
             member.step(was_skipped=True)
         with saving_on_failure(member, setup.save_checkpoint):
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
-        evaluate = setup.evaluate
-        member.evaluate(evaluate and (lambda: (value := evaluate(), value)))
+        member.evaluate(member.shutdown.evaluate)
         if at_update:  # otherwise `after_micro_batch` decides
             self.exit_if_preempted()
         if continues and setup.save_checkpoint is not None and member.learner.take_save_wanted():

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import time
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
 from hf_diloco._deprecated import renamed_arguments
@@ -20,6 +20,7 @@ from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
+from hf_diloco.learner.rank import Evaluator
 from hf_diloco.learner.stop_vote import StopVote
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.heartbeat import Heartbeat
@@ -34,6 +35,7 @@ class Shutdown:
         has_ended: Whether the learner has finished or left.
         holds_global: Whether the model holds the final global parameters.
         interrupted: A function that returns whether this rank must stop waiting.
+        evaluate: A function that evaluates the model, in case the syncer asks for the loss of the one that it saves.
     """
 
     def __init__(
@@ -51,6 +53,8 @@ class Shutdown:
         self.has_ended = False
         self.holds_global = False
         self.interrupted = partial(_poll, preemption, heartbeat)  # the learner must not refer to `self`
+        self.evaluate: Evaluator | None = None
+        self._is_evaluating = False  # the saved model
         self._learner = learner
         self._plugin = plugin
         self._ranks = ranks
@@ -81,13 +85,14 @@ class Shutdown:
         """Return whether a preempted learner must stop evaluating. Call this after each evaluation batch."""
         self._heartbeat.beat()
         self._stop_vote.after_prediction()
-        return self.stop_requested
+        return self._stop_vote.has_passed if self._is_evaluating else self.stop_requested
 
     def finish(self) -> None:
         """Wait for the final global parameters, unless preempted."""
         self._files.send_changes()
         self._data.finish()
-        self.holds_global = self._learner.finish(interrupted=self.interrupted)
+        evaluate = partial(self._evaluate_saved_model, nullcontext)
+        self.holds_global = self._learner.finish(interrupted=self.interrupted, evaluate=evaluate)
         self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
             has_ended(self._plugin.syncer)
@@ -143,7 +148,24 @@ class Shutdown:
         seconds = max(self._departs_at - time.monotonic(), 0.0)
         self._departs_at = None
         with self._logging_send_errors():
-            self._learner.leave(self._stop_reason, drain_seconds=seconds, permanently=False, preempted=True)
+            evaluate = partial(self._evaluate_saved_model, self._learner.published)
+            self._learner.leave(
+                self._stop_reason, drain_seconds=seconds, permanently=False, preempted=True, evaluate=evaluate
+            )
+
+    def _evaluate_saved_model(self, loaded: Callable[[], AbstractContextManager[None]]) -> tuple[float, float] | None:
+        if self.evaluate is None:
+            return None
+        logger.info("%s evaluating the saved model", self)
+        self.has_ended = self._is_evaluating = True
+        try:
+            with loaded():
+                return self.evaluate()
+        except Exception as error:  # the script has yet to save its results
+            logger.warning("%s could not evaluate the saved model: %r", self, error)
+            return None
+        finally:
+            self._is_evaluating = False
 
     @property
     def _stop_reason(self) -> str:

@@ -128,6 +128,7 @@ class TrainerAdapter:
         )
         member.join()
         self.member = member
+        member.shutdown.evaluate = partial(self._evaluations.evaluate_for_syncer, weakref.proxy(member))
         self._hooks.callback(member.end)
         check_sequence_parallelism(trainer, is_distributed=member.feed is not None)
         protect_checkpoints(trainer, member)
@@ -170,7 +171,7 @@ class TrainerAdapter:
             follow_tokens(state, member.learner.schedule)
         if not continues and not is_last:
             _stop(self.trainer)
-        member.evaluate(partial(self._evaluations.evaluate_for_syncer, member))
+        member.evaluate(member.shutdown.evaluate)
         if member.learner.take_save_wanted():
             control.should_save = True
         if member.stop_requested:

@@ -30,6 +30,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.life_cycle import AFTER_LOOP, STAGE_TRANSITIONS, Stage, StageEvent
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
+from hf_diloco.protocol.learner.phases import PhaseTimer
 from hf_diloco.protocol.link_meter import LinkMeter, stamped
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.saved_work import SavedWork, SentWork, Work
@@ -93,6 +94,7 @@ class LinkState:
     download_meter: LinkMeter = field(default_factory=LinkMeter)
     last_payload: tuple[float, int] | None = None  # see `Stamp`
     interval_steps: int = 0  # of the last `Ask`
+    stay: ms.Stay | ms.Evaluate | None = None  # the last message about the final evaluation on this connection
 
     @property
     def was_up(self) -> bool:
@@ -130,6 +132,7 @@ class LearnerState:
         self.fragments: list[LocalFragment] = []
         self.link = LinkState()
         self.counters = Counters()
+        self.phases = PhaseTimer()
         # The life cycle
         self.welcome: ms.Welcome | None = None
         self.started_at: int | None = None  # outer step at the start of training or at the last reconnection
@@ -209,6 +212,8 @@ class LearnerState:
 
     def stamped(self, message: ms.Message, num_bytes: int, now: float) -> ms.Message:
         """Add the measurements of the link to a message that is about to be sent with ``num_bytes`` of payload."""
+        if isinstance(message, ms.Progress):
+            message = replace(message, phase_seconds=self.phases.seconds(now))
         if num_bytes and isinstance(message, ms.Update):
             self.link.last_payload = now, num_bytes
         return stamped(message, num_bytes, now, self.link.download_meter.seconds_per_byte, self.link.last_payload)
@@ -276,6 +281,7 @@ class LearnerState:
         """Record a lost connection. Unmerged steps and received global updates are kept."""
         self.link.down_since = now if self.link.is_up or is_starting else self.link.down_since
         self.link.is_up = False
+        self.link.stay = None
         self._priority_operations.pop(OperationKind.SUPPLY, None)  # the syncer asks again if it needs this model
         for fragment in self.fragments:
             fragment.ask = None
@@ -322,6 +328,10 @@ class LearnerState:
                     self._fragment(index).reconnect()
             case ms.UpdateRefused():
                 self._on_update_refused(message)
+            case ms.Stay():
+                self.link.stay = message
+            case ms.Evaluate(is_final=True):
+                self.link.stay, self.best_score = message, message.best_score
             case ms.Evaluate():
                 self.must_evaluate = True
                 self.best_score = message.best_score
@@ -427,6 +437,7 @@ class LearnerState:
     def begin(self, now: float) -> None:
         """Start timing the first inner step."""
         self.counters.timer.begin(now)
+        self.phases.begin(now)
         self.has_trained = self.has_trained or self.continued is not None
 
     def step(self, loss: float | None, now: float, learning_rate: float | None = None) -> None:
@@ -436,6 +447,7 @@ class LearnerState:
         self.counters.learning_rate = learning_rate
         self.has_trained = True
         self.counters.timer.step(now)
+        self.phases.stepped_at = now
 
     def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
         """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.

@@ -47,6 +47,7 @@ class Checkpointer:
         self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
         self._mirror = mirror
         self._is_for_mirror = False  # the checkpoint in progress
+        self._evaluated_step: int | None = None  # of the last evaluation that got a checkpoint
 
     @property
     def _is_busy(self) -> bool:
@@ -58,22 +59,25 @@ class Checkpointer:
             return now + _POLL_SECONDS
         return self._saver.due_at if may_begin else math.inf
 
-    def begin(self, *, is_for_mirror: bool = False) -> None:
-        """Start a background checkpoint. One for the mirror also gets the fragments of the other shards."""
+    def begin(self, *, is_for_mirror: bool = False, is_evaluated: bool = False) -> None:
+        """Start a background checkpoint. One for the mirror or of an evaluated model gets all shards' fragments."""
         facts = self._flushed_facts()
         self._coverage = facts.coverage
         self._is_for_mirror = is_for_mirror
         is_hourly = self._saver.is_hourly_due and (self._shards.all_serving or self._shards.checkpoint is None)
-        remote = self._shards.save(self._state, facts, collect=is_for_mirror, is_hourly=is_hourly)
-        self._saver.begin(facts, remote.result, is_hourly=is_hourly)
+        remote = self._shards.save(self._state, facts, collect=is_for_mirror or is_evaluated, is_hourly=is_hourly)
+        self._saver.begin(facts, remote.result, is_hourly=is_hourly, is_evaluated=is_evaluated)
 
-    def begin_if_due(self, now: float) -> None:
-        """Start a background checkpoint if one is due and none is in progress."""
+    def begin_if_due(self, now: float, evaluated_step: int | None = None) -> None:
+        """Start a background checkpoint if one is due, or an evaluation has begun, and none is in progress."""
         if self._is_busy:
             return
         is_for_mirror = self._mirror is not None and self._shards.all_serving and self._mirror.reserve(now)
-        if is_for_mirror or self._saver.is_due(now):
-            self.begin(is_for_mirror=is_for_mirror)
+        is_evaluated = evaluated_step not in (None, self._evaluated_step) and now >= self._saver.next_evaluated_at
+        if is_evaluated:
+            self._evaluated_step = evaluated_step
+        if is_for_mirror or is_evaluated or self._saver.is_due(now):
+            self.begin(is_for_mirror=is_for_mirror, is_evaluated=is_evaluated)
 
     def poll(self) -> bool:
         """Return whether a background checkpoint has completed. Raise ``DiLoCoError`` if it has failed."""

@@ -14,6 +14,7 @@ from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_totals import Evaluation
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.learners.final_evaluation import FinalEvaluation, evaluator_rank
 from hf_diloco.syncer.status.accounting import Ledger
 
 logger = logging.getLogger(__name__)
@@ -25,24 +26,31 @@ class EvaluationSchedule:
     def __init__(self, rounds: Rounds, links: SyncerLinks, tape: Tape, ledger: Ledger, outer_step: int) -> None:
         self.evaluator: int | None = None  # the learner that was asked to evaluate
         self.has_begun = False  # the evaluator has confirmed the request
+        self.final = FinalEvaluation(rounds, links, ledger)
         self._rounds = rounds
         self._links = links
         self._tape = tape
         self._ledger = ledger
         self._last_step: float = outer_step  # infinite if the learners cannot evaluate
+        self._requested_step = outer_step
         self._step_before_request: float = outer_step
 
     def request_if_due(self, outer_step: int) -> None:
-        """Request an evaluation from the available learner with the lowest ID, if one is due and none is running."""
+        """Request an evaluation from an available learner, if one is due and none is running."""
         every = self._rounds.config.eval_every
         if every is None or self.evaluator is not None or self._rounds.phase is not RunPhase.TRAINING:
             return
         if outer_step // every > self._last_step // every and (present := self._rounds.present(time.monotonic())):
-            self.evaluator = min(member.learner_id for member in present)
-            self.has_begun = False
+            self.evaluator = min(present, key=evaluator_rank).learner_id
+            self.has_begun, self._requested_step = False, outer_step
             self._step_before_request, self._last_step = self._last_step, outer_step
             best = self._ledger.best_evaluation
             self._links.send([self.evaluator], ms.Evaluate(best_score=best and best.score))
+
+    @property
+    def requested_step(self) -> int | None:
+        """The step of the evaluation that has begun, if there is one."""
+        return self._requested_step if self.evaluator is not None and self.has_begun else None
 
     def confirm(self, learner_id: int) -> None:
         """Record that a learner has begun the evaluation that it was asked for."""
@@ -59,12 +67,18 @@ class EvaluationSchedule:
 
     def forget(self, learner_id: int) -> None:
         """Stop waiting for an evaluation result from a learner that disconnected or reconnected."""
+        self.final.forget(learner_id)
         if self.evaluator == learner_id:
             self.evaluator = None
 
     def record(self, learner_id: int, message: ms.Evaluated, outer_step: int) -> None:
         """Record the evaluation result that a learner reported."""
-        self.forget(learner_id)
+        if self.evaluator == learner_id:
+            self.evaluator = None
+        if message.digests:
+            self.final.result = message
+            if message.loss is None:  # the summary says that it is unknown
+                return
         self._last_step = outer_step  # lets the learner train for a while before the next evaluation
         if message.loss is None or message.score is None:
             self._last_step = math.inf

@@ -14,7 +14,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
-from hf_diloco.storage.rollback import NUM_HOURLY, fallback_step
+from hf_diloco.storage.rollback import NUM_EVALUATED, NUM_HOURLY, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
 
@@ -51,6 +51,7 @@ def required_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_inde
         return kept + own  # a checkpoint is written before the oldest one is deleted
     # With every fragment: the one that is being written, a sharded run's fallback, and the one that is being uploaded.
     num_complete = 1 + (config.syncer_shards > 1) + bool(config.mirror)
+    num_complete += NUM_EVALUATED if config.eval_every else 0
     exported = layout.num_parameters * _FP32_BYTES
     return kept + num_complete * layout.num_parameters * checkpoint_bytes_per_parameter(config) + exported
 

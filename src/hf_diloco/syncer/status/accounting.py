@@ -70,6 +70,7 @@ class Account:
     merged: dict[str, float] = field(default_factory=dict)  # mean over the fragments
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
     dropped: dict[str, int] = field(default_factory=dict)  # neither held by the learner nor part of the model
+    phase_seconds: dict[str, Sequence[float]] = field(default_factory=dict)  # see `Progress`
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -87,6 +88,8 @@ class Account:
         lost_before = self.tokens_lost
         if saved := hello.saved_work:
             self.count_trained(saved.incarnation, saved.trained.tokens)
+        if hello.continues_checkpoint and (earlier := self.phase_seconds.pop(hello.incarnation, None)):
+            self.phase_seconds[f"{hello.incarnation}/{len(self.phase_seconds)}"] = earlier  # its timer starts again
         self.host = hello.host
         self.connect(hello.incarnation)
         return max(self.tokens_lost - lost_before, 0)
@@ -112,6 +115,8 @@ class Account:
         dropped = math.floor(progress.tokens_accounted - self.merged.get(self.incarnation, 0.0))
         if dropped > self._tokens_dropped(self.incarnation):
             self.dropped[self.incarnation] = dropped
+        if progress.phase_seconds:
+            self.phase_seconds[self.incarnation] = progress.phase_seconds
         self.steps = progress.steps
         self.learning_rate = progress.learning_rate
         self.global_step = progress.global_step
@@ -172,6 +177,8 @@ class Account:
         is_late = self.num_late_in_a_row >= _MIN_LATE_UPDATES and now < self.late[0] + _LATE_SECONDS
         was_late = self.late[1] if is_late else ""
         was_refused = self.refused[1] if now < self.refused[0] + _REFUSED_SECONDS else ""
+        totals = [round(sum(phase), 1) for phase in zip(*self.phase_seconds.values(), strict=True)]
+        starting, training, finishing = totals or (None, None, None)
         return LearnerStatus(
             learner_id=self.learner_id,
             state=state,
@@ -189,6 +196,9 @@ class Account:
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,
+            starting_seconds=starting,
+            training_seconds=training,
+            finishing_seconds=finishing,
         )
 
 

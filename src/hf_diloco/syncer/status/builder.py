@@ -129,6 +129,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.effective_sync_every = round(run.rounds.effective_sync_every, 1)
     status.coverage = run.data.coverage()
     status.overlap = run.overlap.latest
+    status.saved_model_loss = run.evaluations.final.loss_of(run.state.digests)
     run.health.describe(status)
     for learner in status.learners:
         if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:

@@ -1,0 +1,58 @@
+"""Describes the result of a run that has finished or was stopped: how good its model is, and where the time went."""
+
+from __future__ import annotations
+
+import datetime
+import shlex
+from pathlib import Path
+
+from hf_diloco.monitoring.formatting import count, loss, shorter
+from hf_diloco.storage.status_file import Status
+
+_MAX_LEARNERS = 8
+
+
+def saved_loss_line(status: Status) -> str:
+    """State the loss of the saved model, or return an empty string if the run does not evaluate."""
+    if status.saved_model_loss is not None:
+        return f"Evaluation loss of the saved model: {status.saved_model_loss:.4f}"
+    if not status.eval_every:
+        return ""
+    line = "Evaluation loss of the saved model: unknown, because no learner evaluated it"
+    if status.evaluations:
+        step, last = status.evaluations[-1]
+        line += f" ({loss(last)} at step {count(step)})"
+    return line
+
+
+def better_model_lines(status: Status, run_dir: Path) -> list[str]:
+    """Warn if an earlier model was clearly better than the saved one, and give the command that exports it."""
+    if (better := status.better_model) is None:
+        return []
+    lines = [
+        f"The saved model is worse than that of step {count(better.outer_step)}, whose loss was {loss(better.loss)}."
+    ]
+    if (step := better.checkpoint_step) is not None:
+        source = shorter(run_dir.resolve())
+        target = shorter(Path(f"{run_dir.resolve()}-step-{step}"))
+        command = shlex.join(["hf-diloco", "export", str(source), str(target), "--checkpoint", str(step)])
+        lines.append(f"The nearest checkpoint is kept. To export it: {command}")
+    return lines
+
+
+def time_lines(status: Status) -> list[str]:
+    """Say how long each learner spent starting, training and finishing. Of many, list those that waited longest."""
+    rows = [row for row in status.learners if row.training_seconds is not None]
+    rows.sort(key=lambda row: (row.starting_seconds or 0) + (row.finishing_seconds or 0), reverse=True)
+    lines = [
+        f"Learner {row.learner_id} spent {_clock(row.starting_seconds)} starting, {_clock(row.training_seconds)} "
+        f"training and {_clock(row.finishing_seconds)} finishing"
+        for row in sorted(rows[:_MAX_LEARNERS], key=lambda row: row.learner_id)
+    ]
+    if len(rows) > _MAX_LEARNERS:
+        lines.append(f"{len(rows) - _MAX_LEARNERS:,} more waited less; see `hf-diloco status --json`")
+    return lines
+
+
+def _clock(seconds: float | None) -> datetime.timedelta:
+    return datetime.timedelta(seconds=round(seconds or 0))
