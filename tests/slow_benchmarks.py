@@ -119,7 +119,9 @@ def test_device_memory_benchmark_runs(tmp_path):
 def test_transports_benchmark_runs(tmp_path):
     output = run_benchmark("transports.py throughput --megabytes 2 --num-payloads 2 --round-trip-ms 30", tmp_path)
     output += run_benchmark("transports.py steps --mbps 20 --seconds 1", tmp_path)
+    output += run_benchmark("transports.py latency --mbps 1 --seconds 2", tmp_path)
     for transport in ("direct", "rpc"):
+        assert min(figures(output, f"{transport}: small messages return in # s, at most # s")) >= 0.1
         for way in ("up", "down"):
             assert min(figures(output, f"{transport} {way}: # Mbit/s, # of 8 sockets")) > 0
         assert min(figures(output, f"{transport}: # steps/s without a link, # steps/s with # Mbit/s")) > 0

@@ -156,7 +156,7 @@ def test_replaced_token_and_eviction_are_explained_without_a_traceback(start, hf
     assert hf_diloco("reset", "token", run.path)[0] == 0
     start_syncer(start)
     assert locked_out.wait() == 1
-    assert "does not accept this learner's token" in locked_out.tail()
+    assert "does not match the auth token" in locked_out.tail()
 
     num_saved = 2 * len(logged_steps(tmp_path, 0))
     evicted = start(*join, RESUMABLE, forks=True)

@@ -47,7 +47,7 @@ def test_new_secret_replaces_the_token_and_keeps_the_run_id(credentials, tmp_pat
     token = read_token(directory.token.read_text())
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        closing(Acceptor(listener, token.secret, directory.certificate, directory.status, 10, print)) as acceptor,
+        closing(Acceptor(listener, token.secret, directory.certificate, directory.status, print)) as acceptor,
     ):
         acceptor.start()
         assert ask(*listener.getsockname(), token, 60).run_id == run_id

@@ -8,9 +8,11 @@ import time
 class Recorder:
     """A proxy that records the first byte of each connection and whether ``word`` is sent unencrypted."""
 
-    def __init__(self, address: str, syncer_side: tuple[str, int], word: bytes, delay_seconds: float = 0.0) -> None:
+    def __init__(
+        self, address: str | socket.socket, syncer_side: tuple[str, int], word: bytes, delay_seconds: float = 0.0
+    ) -> None:
         self._delay_seconds = delay_seconds
-        self._listener = socket.create_server((address, 0))
+        self._listener = socket.create_server((address, 0)) if isinstance(address, str) else address
         self._syncer_side, self._word = syncer_side, word
         self.port = self._listener.getsockname()[1]
         self.first_bytes: list[bytes] = []

@@ -336,7 +336,7 @@ def test_tls_relay_is_full_duplex(tmp_path: Path) -> None:
         sock.settimeout(60)
 
     def client() -> None:
-        relay(client_in, tls.secure(client_out, pinned, "here"))
+        relay(tls.secure(client_out, pinned, "here"), client_in)
 
     def listener() -> None:
         relay(tls.server_context(tmp_path / "certificate.pem").wrap_socket(listener_in, server_side=True), listener_out)

@@ -7,6 +7,7 @@ import re
 import select
 import socket
 import threading
+from unittest import mock
 
 import pytest
 import torch
@@ -19,8 +20,7 @@ from hf_diloco.links.direct import flow_control
 from hf_diloco.links.direct.connection import CONTROL_HEADER, PAYLOAD_HEADER, STATUS, Connection, FrameKind, Outgoing
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
-from hf_diloco.links.port.handshake import keep_alive
-from hf_diloco.links.port.stream import Stream, StreamError
+from hf_diloco.links.port.stream import Liveness, Stream, StreamError
 from hf_diloco.links.port.stripe import CHUNK_BYTES, CHUNK_HEADER, MAX_STREAMS, Stripe, num_streams_for
 
 pytestmark = pytest.mark.fast
@@ -220,16 +220,24 @@ def test_stream_count_depends_on_latency(seconds, expected):
 
 
 def test_stream_count_adapts_to_throughput():
-    lane = Stripe(0.1, 10.0, lambda _error: None)
+    lane = Stripe(0.1, Liveness(10.0), lambda _error: None)
     for mbps, expected in ((20, 1), (220, 6), (1000, MAX_STREAMS), (2, 1)):
         for _ in range(40):
             lane._adapt(mbps * 10**6 // 80, 0.1, is_congested=True)
         assert lane.num_active == expected
 
 
+def test_new_connection_uses_one_stream_until_its_rate_is_high():
+    stripe = Stripe(0.1, Liveness(10.0), lambda _error: None)
+    stripe._adapt(250_000, 0.1, is_congested=False)
+    assert stripe.num_active == 1
+    stripe._adapt(2_000_000, 0.1, is_congested=False)
+    assert stripe.num_active == 4
+
+
 @pytest.mark.parametrize("num_active", [1, MAX_STREAMS])
 def test_lossy_link_without_queueing_delay_uses_all_streams(num_active):
-    stripe = Stripe(0.1, 10.0, lambda _error: None)
+    stripe = Stripe(0.1, Liveness(10.0), lambda _error: None)
     stripe.num_active = num_active
     for _ in range(300):
         stripe._adapt(55_000, 0.1, is_congested=False)
@@ -241,13 +249,15 @@ def test_round_trip_ratio_is_read_from_the_kernel():
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as sock,
     ):
-        assert Stream(sock, 1.0).round_trip_ratio() == pytest.approx(1, abs=0.2)  # the handshake is the only sample
+        assert Stream(sock, Liveness(1.0)).round_trip_ratio() == pytest.approx(
+            1, abs=0.2
+        )  # the handshake is the only sample
 
 
 def test_too_many_streams_or_missing_chunk_raises():
     failures = queue.Queue()
     with contextlib.ExitStack() as stack:
-        lane = stack.enter_context(contextlib.closing(Stripe(0.1, DEADLINE_SECONDS, failures.put)))
+        lane = stack.enter_context(contextlib.closing(Stripe(0.1, Liveness(DEADLINE_SECONDS), failures.put)))
 
         def add():
             ours, theirs = socket.socketpair()
@@ -264,12 +274,24 @@ def test_too_many_streams_or_missing_chunk_raises():
         assert not lane._arrived
 
 
-def test_data_stream_has_no_kernel_timeout_that_a_slow_proxy_would_exceed():
-    with socket.create_server(("127.0.0.1", 0)) as server, contextlib.closing(Stripe(0.1, 60, print)) as stripe:
-        sock = socket.create_connection(server.getsockname())
-        keep_alive(sock, 60)
-        stripe.add(sock)
-        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 0
+@pytest.mark.parametrize(
+    ("others_until", "error", "failed_at"), [(0, TimeoutError, 10), (35, TimeoutError, 45), (1000, StreamError, 60)]
+)
+def test_silent_stream_is_tolerated_while_bytes_arrive_on_others(monkeypatch, others_until, error, failed_at):
+    clock = mock.Mock(return_value=0.0)
+    monkeypatch.setattr("hf_diloco.links.port.stream.time", mock.Mock(monotonic=clock))
+    liveness = Liveness(10.0)
+
+    def wait_in_vain(_stream, _event, seconds):
+        clock.return_value += max(seconds, 0)
+        liveness.heard_at = min(clock(), others_until)
+        return False
+
+    monkeypatch.setattr(Stream, "_wait", wait_in_vain)
+    ours, theirs = socket.socketpair()
+    with ours, theirs, pytest.raises(error):
+        Stream(ours, liveness).read(1)
+    assert clock() == failed_at
 
 
 def test_stream_failure_is_reported_before_the_peer_can_see_a_shutdown():
@@ -280,11 +302,11 @@ def test_stream_failure_is_reported_before_the_peer_can_see_a_shutdown():
     def report(error):
         hang_up = select.poll()
         hang_up.register(theirs, select.POLLRDHUP)
-        reports.put((str(error), hang_up.poll(0)))
+        reports.put((type(error), hang_up.poll(0)))
 
-    with theirs, contextlib.closing(Stripe(0.1, 0.05, report)) as stripe:
+    with theirs, contextlib.closing(Stripe(0.1, Liveness(0.05), report)) as stripe:
         stripe.add(ours)
-        assert reports.get(timeout=DEADLINE_SECONDS) == ("data stream 0 stalled for 0.1 s", [])
+        assert reports.get(timeout=DEADLINE_SECONDS) == (TimeoutError, [])
         with pytest.raises(EOFError):
             stripe.receive()
     assert reports.empty()

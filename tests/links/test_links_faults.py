@@ -29,13 +29,13 @@ from links_world import (
     signed,
     until,
 )
+from recorder import Recorder
 
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.port import acceptor, handshake
 from hf_diloco.links.port.handshake import LINK_PROTOCOL
-from hf_diloco.links.port.relay import relay
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.links.torch_rpc import dialer
@@ -437,21 +437,8 @@ def test_remote_learner_uses_the_relay(syncer: NetworkSyncerLinks, far: Callable
         _, fds, _, _ = socket.recv_fds(ours, 1, 1)
     if not fds:
         pytest.skip(trainer.hear("skip")["skip"])
-    relays: list[threading.Thread] = []
-
-    def forward(listener: socket.socket) -> None:
-        while True:
-            try:
-                sock, _ = listener.accept()
-            except OSError:
-                return
-            other = socket.create_connection(("127.0.0.1", port_of(syncer)))
-            relays.append(threading.Thread(target=relay, args=(sock, other)))
-            relays[-1].start()
-
-    with socket.socket(fileno=fds[0]) as listener:
-        thread = threading.Thread(target=forward, args=(listener,))
-        thread.start()
+    listener = socket.socket(fileno=fds[0])
+    with contextlib.closing(Recorder(listener, ("127.0.0.1", port_of(syncer)), TOKEN.encode())) as recorder:
         until(syncer, LinkUp)
         for _ in range(3):
             received = until(syncer, Received)
@@ -459,13 +446,9 @@ def test_remote_learner_uses_the_relay(syncer: NetworkSyncerLinks, far: Callable
             syncer.send([0], received.message, received.payload)
             received.release()
             assert trainer.hear("back")["whole"]
-        assert len(relays) == 10  # one control connection, and three for each of ctl, up and down
+        assert len(recorder.first_bytes) == 10  # one control connection, and three for each of ctl, up and down
         trainer.end()
         until(syncer, LinkDown)
-        listener.shutdown(socket.SHUT_RDWR)
-        thread.join()
-    for thread in relays:
-        thread.join()
 
 
 def test_forked_child_does_not_keep_connection_open(far: Callable, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -137,15 +137,14 @@ def test_all_traffic_is_encrypted(secured: tuple[NetworkSyncerLinks, str], netwo
         recorder.close()
 
 
-def test_tunneled_learner_switches_to_tls(secured: tuple[NetworkSyncerLinks, str], network: Network) -> None:
-    """With a tunnel, the learner connects to a loopback address while the syncer sees a remote address."""
+def test_tunnel_with_loopback_at_both_ends_is_encrypted(secured: tuple[NetworkSyncerLinks, str]) -> None:
     syncer, token = secured
-    recorder = Recorder("127.0.0.1", (network.address, port_of(syncer)), TOKEN.encode())
-    link = NetworkLearnerLink("127.0.0.1", recorder.port, token, 0, "a", transport="rpc")
+    recorder = Recorder("127.0.0.1", ("127.0.0.1", port_of(syncer)), TOKEN.encode())
+    link = NetworkLearnerLink("127.0.0.1", recorder.port, token, 0, "a", transport="direct")
     try:
         link.open()
         until(link, LinkUp)
-        assert recorder.first_bytes == [b"H", b"\x16"]
+        assert set(recorder.first_bytes) == {b"\x16"}
     finally:
         link.close()
         recorder.close()

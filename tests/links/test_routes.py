@@ -30,7 +30,7 @@ pytestmark = pytest.mark.distributed
 def accepting(certificate=None):
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        closing(acceptor.Acceptor(listener, TOKEN, certificate, None, 10, print)) as server,
+        closing(acceptor.Acceptor(listener, TOKEN, certificate, None, print)) as server,
     ):
         server.start()
         yield server, listener.getsockname()[1]
@@ -42,7 +42,6 @@ def accepting(certificate=None):
 def test_server_name_is_sent_although_the_address_is_pinned(tmp_path, monkeypatch, host, sent):
     (tmp_path / "pem").write_text(certificate := make_certificate())
     token = read_token(write_token(TOKEN, certificate))
-    monkeypatch.setattr(tls, "is_loopback", lambda _: False)
     names = []
     with accepting(tmp_path / "pem") as (server, port):
         server._tls.sni_callback = lambda _sock, name, _context: names.append(name)

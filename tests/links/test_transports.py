@@ -5,6 +5,7 @@ import queue
 import signal
 import socket
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from unittest import mock
@@ -21,7 +22,7 @@ from hf_diloco.links import transports
 from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.peers import Peers
-from hf_diloco.links.port import handshake, listener, speed_test
+from hf_diloco.links.port import handshake, speed_test
 from hf_diloco.links.port.caller import Caller
 from hf_diloco.links.port.handshake import LINK_PROTOCOL
 from hf_diloco.links.port.stream import shut_down
@@ -115,15 +116,17 @@ def test_auto_transport_falls_back_if_self_test_fails(stack, monkeypatch, caplog
     assert descendants("hf_diloco.links") == []
 
 
-def test_listener_keeps_full_size_thread_stacks():
+def test_listener_survives_deeply_nested_request(stack):
     """On Python 3.12 and later, deeply nested JSON overflows a small stack before it reaches the recursion limit."""
-    with (
-        mock.patch.object(listener, "helper", **{"begin.return_value": (None, 0)}),
-        mock.patch.object(listener, "_Listener"),
-        mock.patch.object(threading, "stack_size") as stack_size,
-    ):
-        listener.main()
-    stack_size.assert_not_called()
+    syncer = listen(stack, "rpc")
+    before = descendants("hf_diloco.links.port.listener")
+    token = Token(TOKEN, None)
+    sock, _ = handshake.authenticate("127.0.0.1", port_of(syncer), token, handshake.CONTROL, DEADLINE_SECONDS)
+    with sock:
+        sock.sendall(handshake.MAX_REQUEST_BYTES.to_bytes(4, "big") + b"[" * handshake.MAX_REQUEST_BYTES)
+        assert sock.recv(1) == b""
+    until(connect(stack, syncer, "direct"), LinkUp)
+    assert descendants("hf_diloco.links.port.listener") == before != []
 
 
 @pytest.fixture
@@ -314,6 +317,7 @@ class Proxy:
         self.port = self._listener.getsockname()[1]
         self.pairs = []
         self.stalled = set()
+        self.num_reads = Counter()
         self._threads = [threading.Thread(target=self._accept)]
         self._threads[0].start()
 
@@ -329,6 +333,7 @@ class Proxy:
     def _forward(self, source, sink):
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 20):
+                self.num_reads[source] += 1
                 if source not in self.stalled:
                     sink.sendall(data)
         if source not in self.stalled:
@@ -346,16 +351,42 @@ class Proxy:
             sock.close()
 
 
+def connect_through_proxy(stack, tmp_path, transport, round_trip_seconds):
+    network = stack.enter_context(closing(Network()))
+    syncer, token = syncer_with_tls(tmp_path, 4.0, transport)
+    opened(stack, syncer)
+    proxy = stack.enter_context(closing(Proxy(network.address, port_of(syncer))))
+    link = DistantLearnerLink(
+        network.address, proxy.port, token, 0, "a", transport=transport, round_trip_seconds=round_trip_seconds
+    )
+    link.network = network
+    check_round_trip(syncer, opened(stack, link))
+    return syncer, proxy, link
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("transport", ["direct", "rpc"])
+def test_no_socket_is_idle_and_bytes_on_any_keep_the_connection(stack, tmp_path, transport):
+    syncer, proxy, link = connect_through_proxy(stack, tmp_path, transport, 0.001)
+    socks = [sock for pair in proxy.pairs for sock in pair]
+
+    def wait_for_heartbeats(socks, count):
+        before = proxy.num_reads.copy()
+        wait_until(lambda: all(proxy.num_reads[sock] >= before[sock] + count for sock in socks), "heartbeats")
+
+    wait_for_heartbeats(socks, 2)
+    proxy.stalled.update(socks[:-2])
+    wait_for_heartbeats(socks[-2:], 8)  # five are sent within the timeout
+    assert syncer.receive(0) is link.receive(0) is None
+    proxy.stalled.update(socks)
+    assert until(syncer, LinkDown).reason == "no heartbeat from the learner for 4 s"
+    assert until(link, LinkDown).reason == "no heartbeat from the syncer for 4 s"
+
+
 @pytest.mark.parametrize("fault", ["dies", pytest.param("stalls", marks=pytest.mark.long)])
 @pytest.mark.parametrize("transport", ["direct", pytest.param("rpc", marks=pytest.mark.long)])
 def test_connection_is_replaced_if_one_stream_fails(stack, tmp_path, transport, fault):
-    network = stack.enter_context(closing(Network()))
-    syncer, token = syncer_with_tls(tmp_path, 6.0, transport)
-    opened(stack, syncer)
-    proxy = stack.enter_context(closing(Proxy(network.address, port_of(syncer))))
-    link = DistantLearnerLink(network.address, proxy.port, token, 0, "a", transport=transport, round_trip_seconds=0.05)
-    link.network = network
-    check_round_trip(syncer, opened(stack, link))
+    syncer, proxy, link = connect_through_proxy(stack, tmp_path, transport, 0.05)
     # With the control connection: four streams, or RPC's nine connections of which two have four streams.
     num_sockets = {"direct": 1 + 4, "rpc": 1 + 9 + 2 * 3}[transport]
     wait_until(lambda: len(proxy.pairs) >= num_sockets, "all streams")
@@ -369,5 +400,5 @@ def test_connection_is_replaced_if_one_stream_fails(stack, tmp_path, transport, 
     link.send(signed(payload), payload)
     events = collect(syncer, LinkDown)
     assert all(is_whole(event) for event in events[:-1])
-    assert {"dies": "stream", "stalls": "stalled for 12 s"}[fault] in events[-1].reason + until(link, LinkDown).reason
+    assert {"dies": "stream", "stalls": "stalled for 24 s"}[fault] in events[-1].reason + until(link, LinkDown).reason
     check_round_trip(syncer, link)

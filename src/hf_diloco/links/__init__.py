@@ -7,9 +7,10 @@
   syncer for each connection. A separate process listens on the port. `host/` connects these processes to their parent.
 
 If a process dies, its peer notices immediately because the control connection closes. A suspended process or a network
-outage is detected through missed heartbeats within ``link_timeout_seconds``, and a single stalled data stream within
-twice that time. RPC processes also exchange heartbeats with their parent, so that they exit if the parent hangs and are
-killed if they hang. In all cases, the learner keeps training and reconnects with a backoff of 0.1 s to 5 s.
+outage is detected when no byte has arrived on any stream for ``link_timeout_seconds``, and a single stalled stream
+after six times as long. Idle streams carry heartbeats, which also keep proxies from closing them. RPC processes
+exchange heartbeats with their parent too, so that they exit if the parent hangs and are killed if they hang. In
+all cases, the learner keeps training and reconnects with a backoff of 0.1 s to 5 s.
 
 These limits bound the resources that a peer can use. A connection is nearby if its round trip is so short that one
 stream is enough for the payloads. Long-distance connections split each payload into chunks, and spread the chunks
@@ -20,7 +21,7 @@ over more streams.
 - Sockets of one RPC connection: 10 nearby, and up to 40 over a long distance. The syncer accepts up to 65 for one
   connection.
 - Sockets of one direct connection: 2 nearby, and up to 17 over a long distance
-- File descriptors of one RPC connection: Nearby, 19 with TLS or 55 without. Up to 49 over a long distance.
+- File descriptors of one RPC connection: 19 nearby, and up to 49 over a long distance.
 - File descriptors of one direct connection: 1 per socket, and 2 more in the listener process
 - Data per TLS key: 360 GiB, after which the learner reconnects to get a new encryption key
 - Queued control messages per connection: 10,000 messages or 64 MiB

@@ -91,7 +91,7 @@ class NetworkSyncerLinks:
                 self._start_rpc()
             if self._rpc is None:
                 self._acceptor = Acceptor(
-                    self._socket, self._secret, self._certificate, self._status, self._timeout, self._direct.serve
+                    self._socket, self._secret, self._certificate, self._status, self._direct.serve
                 )
                 self._acceptor.start()
         except BaseException:

@@ -30,7 +30,7 @@ from hf_diloco.links.direct.flow_control import STATUS, ReceiveWindow, SendWindo
 from hf_diloco.links.host.buffers import MAX_PAYLOAD_BYTES
 from hf_diloco.links.host.channel import MAX_FRAME_BYTES
 from hf_diloco.links.host.loop import tick_seconds
-from hf_diloco.links.port.stream import Stream, StreamError
+from hf_diloco.links.port.stream import Liveness, Stream, StreamError
 from hf_diloco.links.port.stripe import Stripe
 from hf_diloco.links.transports import Arrival, Document
 
@@ -84,7 +84,7 @@ class Connection:
         control: The authenticated control socket. Data sockets are added later with `stripe.add`.
         peer: The name of the remote side, used in error messages.
         round_trip_seconds: The round-trip time to the peer.
-        timeout_seconds: The time without a heartbeat after which the connection is closed.
+        timeout_seconds: The time without a byte on any stream after which the connection is closed.
         deliver: Called from a background thread for each message. It can raise `MessageError` to close the connection.
     """
 
@@ -96,8 +96,9 @@ class Connection:
         timeout_seconds: float,
         deliver: Callable[[Arrival], None],
     ) -> None:
-        self._control = Stream(control, timeout_seconds)
-        self.stripe = Stripe(round_trip_seconds, timeout_seconds, self._on_stream_failure)
+        self._liveness = Liveness(timeout_seconds)
+        self._control = Stream(control, self._liveness)
+        self.stripe = Stripe(round_trip_seconds, self._liveness, self._on_stream_failure)
         self._peer = peer
         self._timeout_seconds = timeout_seconds
         self._deliver = deliver
@@ -190,11 +191,12 @@ class Connection:
             self._fail(error)
 
     def _on_stream_failure(self, error: Exception) -> None:
-        self._fail(StreamError("a data stream was lost") if isinstance(error, OSError | EOFError) else error)
+        is_lost = isinstance(error, OSError | EOFError) and not isinstance(error, TimeoutError)
+        self._fail(StreamError("a data stream was lost") if is_lost else error)
 
     def _fail(self, error: Exception) -> None:
         if isinstance(error, TimeoutError):
-            self.end(f"no heartbeat from the {self._peer} for {self._timeout_seconds:g} s")
+            self.end(self._liveness.describe_silence(self._peer))
         elif isinstance(error, MessageError):
             self.end(str(error))
         elif isinstance(error, OSError | EOFError):

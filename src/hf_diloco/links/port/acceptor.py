@@ -48,7 +48,6 @@ class Acceptor:
         secret: The secret part of the auth token.
         certificate: The file that contains the TLS key and certificate. If None, TLS is disabled.
         status: The status file of the run, which is used to answer status queries.
-        timeout_seconds: The heartbeat timeout of the run.
         route: Called to handle each control or data connection. Queries are answered by the acceptor itself.
     """
 
@@ -58,14 +57,12 @@ class Acceptor:
         secret: str,
         certificate: Path | None,
         status: Path | None,
-        timeout_seconds: float,
         route: Route,
     ) -> None:
         self._listener = listener
         self._secret = secret
         self._tls = tls.server_context(certificate) if certificate else None
         self._status = status
-        self._timeout_seconds = timeout_seconds
         self._route = route
         self._lock = threading.Lock()
         self._sockets: dict[threading.Thread, socket.socket] = {}
@@ -132,7 +129,7 @@ class Acceptor:
                 sock.settimeout(_HANDSHAKE_SECONDS)
                 if not _sends_data(sock):
                     return  # a readiness probe or a port scan, which is not worth a log line
-                handshake.keep_alive(sock, self._timeout_seconds)
+                handshake.send_promptly(sock)
                 if tls.speaks_tls(sock):
                     sock = self._wrap(sock)
                     sock.do_handshake()

@@ -49,7 +49,6 @@ class Caller:
             control.settimeout(None)
             self.timeout_seconds = min(max(0.1, float(answer["timeout"])), _MAX_TIMEOUT_SECONDS)
             self.token = str(answer.get("token"))
-            handshake.keep_alive(control, self.timeout_seconds)
             self._first_hop = control.getpeername()[0]  # data takes the same route, without resolving a name again
         except BaseException:
             control.close()
@@ -61,7 +60,6 @@ class Caller:
         sock, _ = self._connect(handshake.DATA)
         try:
             handshake.send_document(sock, self._request({"token": self.token, **request}))
-            handshake.keep_alive(sock, self.timeout_seconds)
             if num_streams_for(self.round_trip_seconds) > 1:
                 limit_unsent_bytes(sock)
         except BaseException:

@@ -1,7 +1,7 @@
 """Connection handshake with the syncer: version check, mutual authentication and the initial request.
 
 Both sides prove that they know the run's secret by sending an HMAC-SHA256 of both nonces and the connection type.
-Remote connections set up TLS and verify the certificate before this handshake. This module does not import torch.
+If the token has a fingerprint, TLS and the certificate check come first. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ CONTROL = b"C"
 DATA = b"D"
 INQUIRY = b"I"
 MAX_REQUEST_BYTES = 1 << 14
+# An RPC client sends this on its control connection, and the listener echoes it. Any other answer is the size of a text
+# that follows, and that says why the connection ends.
+HEARTBEAT = bytes(2)
 UNKNOWN_CONNECTION = "the stream belongs to no current connection"
 _MAX_ROUND_TRIP_SECONDS = 10.0
 
@@ -61,25 +64,15 @@ def host_key() -> str:
         return secrets.token_hex(16)
 
 
-def keep_alive(sock: socket.socket, timeout_seconds: float) -> None:
-    """Enable TCP keepalives and timeouts to detect dead peers, and disable Nagle's algorithm."""
+def send_promptly(sock: socket.socket) -> None:
+    """Disable Nagle's algorithm. TCP's keepalives and timeouts stay off, as they take a full link for a dead one."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    third = max(1, round(timeout_seconds / 3))
-    for option, value in (
-        (socket.TCP_KEEPIDLE, third),
-        (socket.TCP_KEEPINTVL, third),
-        (socket.TCP_KEEPCNT, 2),
-        (socket.TCP_USER_TIMEOUT, max(1000, round(2000 * timeout_seconds))),
-    ):
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def connect(host: str, port: int, token: Token, kind: bytes, request: dict[str, Any], timeout: float) -> socket.socket:
     """Open an authenticated connection, send ``request`` and return the socket with its timeout set to ``timeout``.
 
-    If the token enables TLS, it is used for all remote addresses. It is also used for a loopback address if the syncer
-    requires it, which can happen when the address points to a tunnel or to a published container port.
+    If the token enables TLS, it is used even for a loopback address, which may be the entrance of a tunnel.
 
     Raises:
         OSError: The syncer or the proxy is unreachable, the proxy refuses, or the connection was lost.
@@ -119,40 +112,26 @@ def authenticate(
             f"Start the syncer without --no-tls and copy its token again, or unset {PROXY_VARIABLE}."
         )
 
-    def dial() -> tuple[socket.socket, float]:
-        if proxy is None:
-            return open_tcp(first_hop or host, port, timeout, on_socket)
+    if proxy is None:
+        sock, connect_seconds = open_tcp(first_hop or host, port, timeout, on_socket)
+    else:
         sock = proxy.connect(host, port, lambda: open_tcp(first_hop or proxy.host, proxy.port, timeout, on_socket)[0])
-        return sock, math.inf  # the TCP handshake measures only the distance to the proxy
-
-    def attempt(*, requires_tls: bool) -> tuple[socket.socket, float]:
-        sock, connect_seconds = dial()
-        try:
-            keep_alive(sock, timeout)
-            if token.fingerprint and (requires_tls or not tls.is_loopback(sock.getpeername()[0])):
-                sock = tls.secure(sock, token.fingerprint, where, server_name=host)
-            # Both times are upper bounds: a SYN may be lost, and the proof waits for the syncer's CPU.
-            return sock, min(connect_seconds, _prove(sock, where, token, kind))
-        except BaseException:
-            sock.close()
-            raise
-
+        connect_seconds = math.inf  # the TCP handshake measures only the distance to the proxy
     try:
-        return attempt(requires_tls=proxy is not None)
-    except _TlsRequired:
-        return attempt(requires_tls=True)
-
-
-class _TlsRequired(Exception):
-    """Raised when the syncer considers this client remote and requires TLS."""
+        send_promptly(sock)
+        if token.fingerprint:
+            sock = tls.secure(sock, token.fingerprint, where, server_name=host)
+        # Both times are upper bounds: a SYN may be lost, and the proof waits for the syncer's CPU.
+        return sock, min(connect_seconds, _prove(sock, where, token, kind))
+    except BaseException:
+        sock.close()
+        raise
 
 
 def _prove(sock: socket.socket, where: str, token: Token, kind: bytes) -> float:
     """Run the mutual HMAC authentication, and return the duration of its last round trip in seconds."""
     sock.sendall(_GREETING.pack(_MAGIC, LINK_PROTOCOL, kind))
     magic, protocol, library = _ANSWER.unpack(_receive(sock, _ANSWER.size))
-    if magic == _MAGIC_TLS and token.fingerprint:
-        raise _TlsRequired
     if magic == _MAGIC_TLS:
         raise AuthenticationError(
             f"The syncer at {where} requires TLS, but the auth token has no certificate fingerprint. {_COPY_TOKEN}"
@@ -189,7 +168,7 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
         OSError: The connection was lost or timed out.
         AuthenticationError: The client has the wrong secret.
         IncompatiblePeerError: The client uses a different protocol version.
-        MessageError: The client is not a learner, or it must reconnect with TLS because ``may_speak`` is False.
+        MessageError: The client is not a learner, or it lacks TLS and ``may_speak`` is False.
     """
     magic, protocol, kind = _GREETING.unpack(_receive(sock, _GREETING.size))
     if magic != _MAGIC or kind not in (CONTROL, DATA, INQUIRY):

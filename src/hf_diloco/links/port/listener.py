@@ -2,7 +2,7 @@
 
 It runs as ``python -m hf_diloco.links.port.listener FD PPID``, does not import torch, and only forwards authenticated
 connections. RPC data connections are relayed to the learner's RPC server on loopback, and direct transport connections
-are passed to the syncer process. RPC control connections stay open, so that each side notices if the other one dies.
+are passed to the syncer process. RPC control connections carry heartbeats, and the reason for a disconnect.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import itertools
 import logging
 import os
 import queue
-import select
 import socket
 import ssl
 import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,12 +29,14 @@ from hf_diloco.links.host.loop import Loop, tick_seconds
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.acceptor import Acceptor
 from hf_diloco.links.port.relay import MAX_CONNECTIONS, relay
-from hf_diloco.links.port.stream import StreamError, shut_down
+from hf_diloco.links.port.stream import Liveness, Stream, StreamError, shut_down
 from hf_diloco.links.port.stripe import MAX_STREAMS, Stripe
 from hf_diloco.links.port.tunnel import Tunnel
 
 logger = logging.getLogger(__name__)
 
+_MAX_REASON_BYTES = 1024
+_LOCK_SECONDS = 0.2
 _DECISION_SECONDS = 20.0
 _MAX_DATA_SOCKETS = MAX_CONNECTIONS + 2 * MAX_STREAMS  # per learner
 
@@ -46,6 +48,8 @@ class _UnknownConnection(Exception):
 @dataclass
 class _Control:
     sock: socket.socket
+    liveness: Liveness
+    stream: Stream | None = None  # once the decision has been sent
     decision: queue.SimpleQueue[dict[str, Any]] = field(default_factory=queue.SimpleQueue)
     sending: threading.Lock = field(default_factory=threading.Lock)
     token: str = ""
@@ -72,7 +76,7 @@ class _Listener:
             certificate, status = (Path(message[name]) if message[name] else None for name in ("certificate", "status"))
             listener = socket.socket(fileno=message["fds"][0])
             self._loop.every(tick_seconds(self._timeout), self._tick)
-            Acceptor(listener, message["secret"], certificate, status, self._timeout, self._route).start()
+            Acceptor(listener, message["secret"], certificate, status, self._route).start()
         elif op == "decision" and (control := self._controls.get(message["control"])):
             control.server_port = message.get("port", 0)
             control.token = message.get("token", "")
@@ -95,10 +99,11 @@ class _Listener:
             control = self._controls.pop(number, None)
         if control is None:
             return
-        if control.sending.acquire(blocking=False):  # if the lock is held, the decision is only partly sent
+        if control.sending.acquire(timeout=_LOCK_SECONDS):
+            text = reason.encode(errors="replace")[:_MAX_REASON_BYTES]
             with contextlib.suppress(OSError):
-                control.sock.settimeout(0.0)
-                handshake.send_document(control.sock, {"bye": reason})
+                if control.stream:
+                    control.stream.write(len(text).to_bytes(len(handshake.HEARTBEAT), "big") + text, may_block=False)
             control.sending.release()
         shut_down(control.sock)
 
@@ -127,7 +132,7 @@ class _Listener:
 
     def _serve_control(self, sock: socket.socket, peer: str, request: dict[str, Any]) -> None:
         number = next(self._numbers)
-        control = _Control(sock)
+        control = _Control(sock, Liveness(self._timeout))
         with self._lock:
             self._controls[number] = control
         self._channel.post({"op": "hello", "control": number, "peer": peer, "request": request})
@@ -135,10 +140,12 @@ class _Listener:
             decision = control.decision.get(timeout=_DECISION_SECONDS)
             with control.sending:
                 handshake.send_document(sock, decision)
-            # The learner sends nothing more, so readable means closed. TLS must not be read while `_drop` writes.
-            poll = select.poll()
-            poll.register(sock, select.POLLIN)
-            poll.poll()
+                stream = control.stream = Stream(sock, control.liveness)
+            while stream.read_header(len(handshake.HEARTBEAT)):
+                with control.sending:
+                    stream.write(handshake.HEARTBEAT, may_block=False)
+        except (OSError, EOFError, StreamError) as error:
+            self._report(number, control, error)
         except queue.Empty:
             raise MessageError("the syncer did not answer") from None
         finally:
@@ -151,10 +158,7 @@ class _Listener:
 
     def _serve_data(self, sock: socket.socket, request: dict[str, Any]) -> None:
         with self._admit_data(request) as (number, control):
-            if "stripe" not in request:
-                relay(sock, socket.create_connection(("127.0.0.1", control.server_port), timeout=5))
-                return
-            stripe_id = int(request["stripe"])
+            stripe_id = int(request.get("stripe", 0))
             with self._lock:
                 stripe = control.stripes.get(stripe_id)
             if request.get("widens"):
@@ -164,7 +168,7 @@ class _Listener:
                 stripe.add(sock)
                 stripe.wait_closed()
                 return
-            stripe = Stripe(handshake.round_trip_of(request), self._timeout, lambda error: self._report(number, error))
+            stripe = Stripe(handshake.round_trip_of(request), control.liveness, partial(self._report, number, control))
             tunnel = Tunnel(socket.create_connection(("127.0.0.1", control.server_port), timeout=5), stripe)
             with self._lock:
                 control.stripes[stripe_id] = stripe
@@ -192,8 +196,10 @@ class _Listener:
             with self._lock:
                 control.num_data_sockets -= 1
 
-    def _report(self, number: int, error: Exception) -> None:
+    def _report(self, number: int, control: _Control, error: Exception) -> None:
         """Report a stream error to the syncer. Plain disconnects are not reported, since the learner reconnects."""
+        if isinstance(error, TimeoutError):
+            error = StreamError(control.liveness.describe_silence("learner"))
         if isinstance(error, StreamError):
             self._channel.post({"op": "failed", "control": number, "reason": str(error)})
 

@@ -1,44 +1,18 @@
-"""Relays bytes between two sockets, using ``splice`` where possible and encrypting or decrypting for TLS."""
+"""Relays bytes between a TLS socket and a plain one, and accepts local connections for a tunnel."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
-import logging
-import os
 import select
 import socket
 import ssl
 import threading
 from collections.abc import Callable
 
-logger = logging.getLogger(__name__)
-
 OUT_OF_FILES = (errno.EMFILE, errno.ENFILE)
-_PIPE_BYTES = 1 << 20
 _TLS_BLOCK_BYTES = 1 << 18
-_F_SETPIPE_SZ = 1031
 MAX_CONNECTIONS = 32  # per learner; RPC opens 9
-
-
-def relay(first: socket.socket, second: socket.socket) -> None:
-    """Copy data in both directions until either socket closes, then close both. At most one socket may use TLS."""
-    try:
-        if isinstance(first, ssl.SSLSocket):
-            _relay_tls(first, second)
-        elif isinstance(second, ssl.SSLSocket):
-            _relay_tls(second, first)
-        else:
-            _relay_plain(first, second)
-    finally:
-        first.close()
-        second.close()
-
-
-def listen_for(port: int, dial: Callable[[], socket.socket]) -> socket.socket:
-    """Listen on 127.0.0.1:``port``, and relay each connection to a new socket created by calling ``dial``."""
-    return serve_loopback(port, lambda sock: relay(sock, dial()))
 
 
 def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.socket:
@@ -65,57 +39,12 @@ def serve_loopback(port: int, carry: Callable[[socket.socket], None]) -> socket.
     return listener
 
 
-def _relay_plain(first: socket.socket, second: socket.socket) -> None:
-    for sock in (first, second):
-        sock.settimeout(None)
-    back = threading.Thread(target=_pump, args=(second, first), daemon=True)
-    back.start()
-    _pump(first, second)
-    back.join()
-
-
-def _pump(source: socket.socket, sink: socket.socket) -> None:
-    try:
-        try:
-            transfer = _splice if hasattr(os, "splice") else _copy  # some Python builds lack it
-            transfer(source, sink)
-        except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.ENOSYS):  # splice is unsupported; nothing was moved yet
-                raise
-            _copy(source, sink)
-    except OSError as error:
-        if error.errno in OUT_OF_FILES:
-            logger.warning("A connection was closed: %s. Raise the open-file limit (ulimit -n).", error)
-    for sock in (source, sink):
-        with contextlib.suppress(OSError):
-            sock.shutdown(socket.SHUT_RDWR)
-
-
-def _splice(source: socket.socket, sink: socket.socket) -> None:
-    read_end, write_end = os.pipe()
-    try:
-        with contextlib.suppress(OSError):  # above the user's limit; the default size works too
-            fcntl.fcntl(write_end, _F_SETPIPE_SZ, _PIPE_BYTES)
-        while moved := os.splice(source.fileno(), write_end, _PIPE_BYTES):
-            while moved:
-                moved -= os.splice(read_end, sink.fileno(), moved)
-    finally:
-        os.close(read_end)
-        os.close(write_end)
-
-
-def _copy(source: socket.socket, sink: socket.socket) -> None:
-    block = memoryview(bytearray(_PIPE_BYTES))
-    while size := source.recv_into(block):
-        sink.sendall(block[:size])
-
-
-def _relay_tls(secured: ssl.SSLSocket, plain: socket.socket) -> None:
-    """Relay both directions in a single thread, because TLS sockets are not thread-safe."""
+def relay(secured: ssl.SSLSocket, plain: socket.socket) -> None:
+    """Copy data both ways until a socket closes, then close both. It takes one thread, as TLS is not thread-safe."""
     secured.setblocking(False)
     plain.setblocking(False)
     flows = incoming, outgoing = _Flow(secured, plain), _Flow(plain, secured)
-    with contextlib.suppress(OSError):
+    with secured, plain, contextlib.suppress(OSError):
         while not any(flow.is_over for flow in flows):
             moved = [flow.move() for flow in flows]
             if not any(moved):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from hf_diloco.errors import MessageError
 from hf_diloco.links.port import handshake
-from hf_diloco.links.port.stream import Stream
+from hf_diloco.links.port.stream import Liveness, Stream
 from hf_diloco.links.port.stripe import num_streams_for
 from hf_diloco.links.port.token import Token
 
@@ -49,7 +49,7 @@ def measure(host: str, port: int, token: Token, timeout: float) -> PathSpeed:
     def rate(direction: str) -> float:
         def connect(_index: int) -> Stream:
             request = {"measure": direction, "round_trip": round_trip_seconds}
-            return Stream(handshake.connect(host, port, token, handshake.INQUIRY, request, timeout), timeout)
+            return Stream(handshake.connect(host, port, token, handshake.INQUIRY, request, timeout), Liveness(timeout))
 
         with contextlib.ExitStack() as cleanup, ThreadPoolExecutor(2 * num_streams) as pool:
             streams = list(

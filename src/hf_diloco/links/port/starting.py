@@ -52,7 +52,7 @@ class StartingPort:
         timer = start_timer(lambda: usage_of([os.getpid()]))
         # The syncer reports an unusable address when it tries to listen itself.
         with contextlib.suppress(ConfigError), handshake.listen(*self._address) as listener:
-            acceptor = Acceptor(listener, self._secret, self._certificate, None, DEFAULT_TIMEOUT_SECONDS, _defer)
+            acceptor = Acceptor(listener, self._secret, self._certificate, None, _defer)
             acceptor.start()
             while not self._closed.is_set() and not timer.has_expired(time.monotonic()):
                 self._closed.wait(_POLL_SECONDS)

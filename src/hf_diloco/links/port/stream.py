@@ -6,20 +6,23 @@ import contextlib
 import fcntl
 import math
 import os
-import select
+import selectors
 import socket
 import ssl
 import struct
 import sys
 import termios
 import threading
+import time
 import weakref
 
 from hf_diloco.errors import MessageError
+from hf_diloco.links.host.loop import READ, WRITE, tick_seconds
 
 _TLS_RECORD_BYTES = 16 << 10  # OpenSSL may already have taken up to one record from the socket
 _MAX_BATCH_BYTES = 256 << 10
 _BATCH_SECONDS = 0.5
+_TIMEOUTS_PER_STALL = 6
 _TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of Linux's struct tcp_info
 
 _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
@@ -27,6 +30,26 @@ _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 class StreamError(MessageError):
     """Raised when a stream stalls, closes in the middle of a frame, or receives an invalid frame."""
+
+
+def stall_seconds(timeout_seconds: float) -> float:
+    """Return for how long one stream may be silent while bytes arrive on other streams of its connection."""
+    return _TIMEOUTS_PER_STALL * timeout_seconds
+
+
+class Liveness:
+    """Records when a byte last arrived on any stream of a connection.
+
+    A full link drops packets, and TCP doubles its wait after each lost retransmission. The stream of the heartbeats can
+    therefore be silent for long while other streams use the whole link.
+    """
+
+    def __init__(self, timeout_seconds: float) -> None:
+        self.timeout_seconds = timeout_seconds
+        self.heard_at = time.monotonic()
+
+    def describe_silence(self, peer: str) -> str:
+        return f"no heartbeat from the {peer} for {self.timeout_seconds:g} s"
 
 
 class Stream:
@@ -37,14 +60,14 @@ class Stream:
 
     Args:
         sock: An authenticated socket. The stream takes ownership of it.
-        timeout_seconds: The maximum time that a read waits for more data.
+        liveness: Shared by the streams of a connection. It limits the time that a read waits for more data.
     """
 
-    def __init__(self, sock: socket.socket, timeout_seconds: float) -> None:
+    def __init__(self, sock: socket.socket, liveness: Liveness) -> None:
         sock.setblocking(False)
         _open_sockets.add(sock)
         self._sock = sock
-        self._timeout_seconds = timeout_seconds
+        self._liveness = liveness
         self._lock = threading.Lock()
 
     def read_header(self, size: int) -> bytearray:
@@ -55,8 +78,8 @@ class Stream:
         """Read exactly `size` bytes. The caller must validate `size`, since the buffer is allocated up front.
 
         Raises:
-            TimeoutError: No data arrived within the timeout.
-            StreamError: The stream ended before `size` bytes were read.
+            TimeoutError: No data arrived on the connection within the timeout.
+            StreamError: The stream stalled, or ended before `size` bytes were read.
             OSError: The socket failed.
         """
         return self._read(size, may_end=False)
@@ -70,29 +93,31 @@ class Stream:
                     count = self._sock.recv_into(missing)
             except (BlockingIOError, ssl.SSLWantReadError):
                 if not self._wait_for_batch(len(missing) - _TLS_RECORD_BYTES):
-                    self._wait(select.POLLIN, self._timeout_seconds)
+                    self._wait_while_alive(READ)
                 continue
             except ssl.SSLWantWriteError:
-                self._wait(select.POLLOUT, self._timeout_seconds)
+                self._wait_while_alive(WRITE)
                 continue
             if not count and may_end and len(missing) == size:
                 raise EOFError
             if not count:
                 raise StreamError(f"a stream ended in the middle of a frame ({size - len(missing)} of {size} bytes)")
             missing = missing[count:]
+            self._liveness.heard_at = time.monotonic()
         return data
 
-    def write(self, data: bytes | memoryview) -> None:
-        """Write all of `data`, blocking until done. Raises `OSError` after `shut_down` or a socket failure."""
+    def write(self, data: bytes | memoryview, *, may_block: bool = True) -> None:
+        """Write all of `data`. Raises `OSError` after `shut_down` or a socket failure, or instead of blocking."""
         rest = memoryview(data)
         while rest:
             try:
                 with self._lock:
                     rest = rest[self._sock.send(rest) :]
-            except (BlockingIOError, ssl.SSLWantWriteError):
-                self._wait(select.POLLOUT, None)
-            except ssl.SSLWantReadError:
-                self._wait(select.POLLIN, None)
+            except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError) as error:
+                if not may_block:
+                    raise
+                event = READ if isinstance(error, ssl.SSLWantReadError) else WRITE
+                self._wait(event, self._liveness.timeout_seconds)  # not every system ends this wait on a shutdown
 
     def _wait_for_batch(self, num_bytes: int) -> bool:
         """Wait briefly until `num_bytes` bytes can be read, and return False on timeout.
@@ -104,18 +129,32 @@ class Stream:
         try:
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(num_bytes, _MAX_BATCH_BYTES))
             try:
-                self._wait(select.POLLIN, min(_BATCH_SECONDS, self._timeout_seconds))
+                return self._wait(READ, min(_BATCH_SECONDS, tick_seconds(self._liveness.timeout_seconds)))
             finally:
                 self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-        except OSError:  # a timeout, or a kernel without the option
+        except OSError:  # a system without the option
             return False
-        return True
 
-    def _wait(self, event: int, timeout_seconds: float | None) -> None:
-        poll = select.poll()
-        poll.register(self._sock, event)
-        if not poll.poll(None if timeout_seconds is None else 1000 * timeout_seconds):
-            raise TimeoutError
+    def _wait_while_alive(self, event: int) -> None:
+        """Wait for the socket, unless the connection falls silent or this stream stalls."""
+        liveness = self._liveness
+        began_at = time.monotonic()
+        limit_seconds = stall_seconds(liveness.timeout_seconds)
+        while True:
+            silent_at = max(liveness.heard_at, began_at) + liveness.timeout_seconds
+            now = time.monotonic()
+            if self._wait(event, min(silent_at, began_at + limit_seconds) - now):
+                liveness.heard_at = time.monotonic()  # also for a part of a TLS record, which cannot be read yet
+                return
+            if now >= silent_at:
+                raise TimeoutError
+            if now >= began_at + limit_seconds:
+                raise StreamError(f"a stream stalled for {limit_seconds:g} s")
+
+    def _wait(self, event: int, timeout_seconds: float | None) -> bool:
+        with selectors.PollSelector() as selector:
+            selector.register(self._sock, event)
+            return bool(selector.select(timeout_seconds))
 
     def unacknowledged_bytes(self) -> int:
         """Return the number of bytes still in the kernel send buffer, or 0 if unknown."""

@@ -4,8 +4,9 @@ The throughput of one TCP connection is limited to one send buffer per round tri
 inside a container. `Stripe` therefore splits the data into numbered chunks, sends each chunk on the first available
 connection and reorders them at the receiver. Idle connections send empty chunks, so that any stalled one is detected.
 
-- A round-trip time that grows during a transfer means that the link is full. The sender then uses fewer streams,
-  down to one. If the link loses packets, the sender keeps using all streams.
+- The sender starts with one stream, because several would overflow the queue of a slow link and delay small messages.
+  It adds streams if the rate is high, or if the link loses packets without being full. A round-trip time that grows
+  during a transfer means that the link is full.
 - Heartbeats and other messages without tensor data have their own stream, so they never wait behind parameters.
 """
 
@@ -22,12 +23,13 @@ from collections.abc import Callable
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.host.loop import tick_seconds
-from hf_diloco.links.port.stream import Stream, StreamError
+from hf_diloco.links.port.stream import Liveness, Stream, StreamError, stall_seconds
 
 MAX_STREAMS = 16
 CHUNK_BYTES = 256 << 10
 STREAM_WINDOW_BYTES = 2_750_000  # measured per round trip, with Linux's default send buffer limit of 4 MiB
 CHUNK_HEADER = struct.Struct("!QI")  # number, size
+_FIRST_WRITE_BYTES = 8 << 10  # are copied behind the header, so that a small chunk needs only one packet
 _MAX_CHUNKS_AHEAD = 192  # bounds the memory for reordering, while other streams continue during a retransmission
 _ROUND_TRIP_SECONDS_PER_STREAM = 0.0125
 _BYTES_IN_FLIGHT_PER_STREAM = 512 << 10
@@ -50,12 +52,6 @@ def limit_unsent_bytes(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
 
 
-def _allow_closed_window(sock: socket.socket) -> None:
-    """Turn off TCP's own timeout, which also ends a healthy connection while a slow proxy empties its buffer."""
-    with contextlib.suppress(OSError):  # not a TCP socket, or already closed
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
-
-
 class Stripe:
     """A bidirectional byte stream over several sockets. One thread may call `send` while another calls `receive`.
 
@@ -63,16 +59,15 @@ class Stripe:
 
     Args:
         round_trip_seconds: The round-trip time to the peer.
-        timeout_seconds: The heartbeat timeout. A socket fails if it receives no data for twice this time.
+        liveness: Shared with the other streams of the connection.
         on_failure: Called once, from any thread, with the first error. It must not block.
     """
 
-    def __init__(
-        self, round_trip_seconds: float, timeout_seconds: float, on_failure: Callable[[Exception], None]
-    ) -> None:
+    def __init__(self, round_trip_seconds: float, liveness: Liveness, on_failure: Callable[[Exception], None]) -> None:
         self._round_trip_seconds = round_trip_seconds
-        self._keepalive_seconds = tick_seconds(timeout_seconds)
-        self._stall_seconds = 2 * timeout_seconds
+        self._keepalive_seconds = tick_seconds(liveness.timeout_seconds)
+        self._stall_seconds = stall_seconds(liveness.timeout_seconds)
+        self._liveness = liveness
         self._on_failure = on_failure
         self._has_failed = False
         self._lock = threading.Lock()
@@ -87,7 +82,7 @@ class Stripe:
         self._unsent = memoryview(b"")
         self._num_sent = self._num_received = 0
         self._arrived: dict[int, bytearray] = {}
-        self.num_active = MAX_STREAMS  # further streams carry only keepalives
+        self.num_active = 1  # further streams carry only keepalives
         self._busy_seconds = self._congested_seconds = 0.0
         self._busy_bytes = self._num_bytes_taken = 0
 
@@ -101,8 +96,7 @@ class Stripe:
             if self._over.is_set() or len(self._streams) == MAX_STREAMS:
                 sock.close()
                 raise StreamError("the connection has ended or has too many streams")
-            _allow_closed_window(sock)
-            stream = Stream(sock, self._stall_seconds)
+            stream = Stream(sock, self._liveness)
             self._streams.append(stream)
             monitor = [self._watch_rate] if len(self._streams) == 2 else []
             for work in (self._write, self._read, *monitor):
@@ -186,8 +180,7 @@ class Stripe:
         try:
             work(stream, index)
         except Exception as error:
-            stalled = StreamError(f"data stream {index} stalled for {self._stall_seconds:g} s")
-            self._fail(stalled if isinstance(error, TimeoutError) else error)
+            self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         """Report the first error before the shutdown, whose follow-up errors would otherwise hide it."""
@@ -211,8 +204,8 @@ class Stripe:
                     return
                 number = self._num_sent
                 chunk = self._take_chunk() if has_work else memoryview(b"")
-            stream.write(CHUNK_HEADER.pack(number, len(chunk)))
-            stream.write(chunk)
+            stream.write(CHUNK_HEADER.pack(number, len(chunk)) + chunk[:_FIRST_WRITE_BYTES])
+            stream.write(chunk[_FIRST_WRITE_BYTES:])
             del chunk  # the view would keep the whole payload in memory
 
     def _take_chunk(self) -> memoryview:
@@ -247,15 +240,21 @@ class Stripe:
         self._busy_bytes += num_bytes
         self._busy_seconds += seconds
         self._congested_seconds += seconds if is_congested else 0.0
+        num_active = max(self.num_active, self._num_needed(num_bytes / seconds))
         if self._busy_seconds > _RATE_WINDOW_ROUND_TRIPS * self._round_trip_seconds:
-            in_flight = self._busy_bytes / self._busy_seconds * self._round_trip_seconds
-            num_needed = math.ceil(in_flight / _BYTES_IN_FLIGHT_PER_STREAM)
             congested = self._congested_seconds / self._busy_seconds
-            num_least = 1 if congested > 0.5 else self.num_active + (congested < 0.1)
+            if congested > 0.5:
+                num_active = self._num_needed(self._busy_bytes / self._busy_seconds)
+            elif congested < 0.1:
+                num_active *= 2
             self._busy_seconds = self._congested_seconds = self._busy_bytes = 0
-            with self._lock:
-                self.num_active = min(max(num_needed, num_least), MAX_STREAMS)
+        with self._lock:
+            if num_active > self.num_active:
                 self._has_unsent.notify_all()
+            self.num_active = min(num_active, MAX_STREAMS)
+
+    def _num_needed(self, bytes_per_second: float) -> int:
+        return max(math.ceil(bytes_per_second * self._round_trip_seconds / _BYTES_IN_FLIGHT_PER_STREAM), 1)
 
     def _read(self, stream: Stream, _index: int) -> None:
         while True:

@@ -44,8 +44,8 @@ from hf_diloco.links.host.loop import (
 )
 from hf_diloco.links.port import handshake
 from hf_diloco.links.port.caller import Caller
-from hf_diloco.links.port.relay import listen_for, serve_loopback
-from hf_diloco.links.port.stream import StreamError
+from hf_diloco.links.port.relay import serve_loopback
+from hf_diloco.links.port.stream import Liveness, Stream, StreamError, stall_seconds
 from hf_diloco.links.port.stripe import Stripe, num_streams_for
 from hf_diloco.links.port.token import Token
 from hf_diloco.links.port.tunnel import Tunnel
@@ -55,7 +55,7 @@ from hf_diloco.links.transports import Destination, explain
 
 logger = logging.getLogger(__name__)
 
-_NO_TIMEOUT = 0.0  # slow links are allowed; heartbeats and TCP detect a dead peer
+_NO_TIMEOUT = 0.0  # slow links are allowed; heartbeats detect a dead peer
 _REASON_WAIT_SECONDS = 2.0
 _MAX_BATCH_MESSAGES = 64
 _MAX_BATCH_BYTES = 4 << 20
@@ -112,6 +112,9 @@ class RpcClient:
             self._end(*explain(error, host, port))
         if self._args["sandboxed"]:
             sandbox.before_agent()
+        self._liveness = Liveness(self._timeout)
+        self._control = Stream(control, self._liveness)
+        self._start_threads(self._send_heartbeats, self._watch_control)
         try:
             self._start_agent(server_port, is_local=bool(answer.get("is_local")) and self._args["may_bypass_listener"])
             sandbox.limit_memory()
@@ -120,18 +123,21 @@ class RpcClient:
         except Exception as error:
             self._end(f"cannot reach the syncer's RPC server: {str(error)[:200]}", kind="unreachable")
         self._channel.post({"op": "up"})
-        for work in (self._watch_control, self._send_control_messages, self._poll, self._upload, self._download):
-            threading.Thread(target=self._guarded, args=(work, control), name=work.__name__, daemon=True).start()
+        self._start_threads(self._send_control_messages, self._poll, self._upload, self._download)
         while True:
-            time.sleep(tick_seconds(self._timeout))
+            time.sleep(tick_seconds(self._call_seconds))
             try:
                 self._beat()
             except Exception as error:
                 self._failed(error, "no response from the syncer's RPC server")
 
-    def _guarded(self, work: Callable[[socket.socket], None], control: socket.socket) -> None:
+    def _start_threads(self, *works: Callable[[], None]) -> None:
+        for work in works:
+            threading.Thread(target=self._guarded, args=(work,), name=work.__name__, daemon=True).start()
+
+    def _guarded(self, work: Callable[[], None]) -> None:
         try:
-            work(control)
+            work()
         except Exception as error:
             self._failed(error, f"{type(error).__name__} in {work.__name__.strip('_')}")
 
@@ -152,21 +158,19 @@ class RpcClient:
 
     def _start_agent(self, port: int, *, is_local: bool) -> None:
         """Connect to the RPC server. A remote server is reached through a local proxy on the same port."""
-        is_distant = not is_local and num_streams_for(self._caller.round_trip_seconds) > 1
-        if is_distant:
+        self._call_seconds = self._timeout if is_local else stall_seconds(self._timeout)
+        if not is_local:
             serve_loopback(port, self._run_tunnel)
-        elif not is_local:
-            listen_for(port, self._caller.open_data)
         agent = Agent("client", num_threads=4)
         self._ctl, self._up, self._down = (agent.add_peer(port) for _ in range(3))
-        if is_distant:
+        if not is_local and num_streams_for(self._caller.round_trip_seconds) > 1:
             self._window = DISTANT_WINDOW
             self._widen_payload_tunnels()
         self._beat()
 
     def _run_tunnel(self, local: socket.socket) -> None:
         stripe_id = next(self._stripe_ids)
-        stripe = Stripe(self._caller.round_trip_seconds, self._timeout, self._on_stream_failure)
+        stripe = Stripe(self._caller.round_trip_seconds, self._liveness, self._on_stream_failure)
         stripe.add(self._caller.open_data(stripe=stripe_id))
         tunnel = self._tunnels[stripe_id] = Tunnel(local, stripe)
         try:
@@ -179,7 +183,7 @@ class RpcClient:
 
         RPC does not expose which connection is which, so they are identified by sending a padded request on each.
         """
-        warm_up = partial(wire.call, timeout_seconds=self._timeout)
+        warm_up = partial(wire.call, timeout_seconds=self._call_seconds)
         padding = torch.zeros(_PADDING_BYTES, dtype=torch.uint8)
         calls = [warm_up(peer, "warm_up", self._token, padding) for peer in (self._up, self._down)]
         for call in [*calls, warm_up(self._ctl, "warm_up", self._token)]:
@@ -231,17 +235,26 @@ class RpcClient:
             self._channel.post({"op": "drained"})
 
     def _beat(self) -> None:
-        timeout = self._timeout - 2 * tick_seconds(self._timeout)  # expires no later than the server's own timeout
-        wire.call(self._ctl, "beat", self._token, timeout_seconds=timeout).wait()
+        """Check that the RPC agents still work."""
+        wire.call(self._ctl, "beat", self._token, timeout_seconds=self._call_seconds).wait()
 
-    def _watch_control(self, control: socket.socket) -> None:
+    def _send_heartbeats(self) -> None:
+        while True:
+            time.sleep(tick_seconds(self._timeout))
+            self._control.write(handshake.HEARTBEAT)
+
+    def _watch_control(self) -> None:
         try:
-            reason = str(handshake.receive_document(control).get("bye"))
+            while (answer := self._control.read_header(len(handshake.HEARTBEAT))) == handshake.HEARTBEAT:
+                pass
+            reason = self._control.read(int.from_bytes(answer, "big")).decode(errors="replace")
+        except TimeoutError:
+            reason = self._liveness.describe_silence("syncer")
         except (OSError, EOFError, MessageError):
             reason = "the connection to the syncer was lost"
         self._end(reason)
 
-    def _send_control_messages(self, _control: socket.socket) -> None:
+    def _send_control_messages(self) -> None:
         sent = 0
         while True:
             self._control_ready.acquire()
@@ -259,7 +272,7 @@ class RpcClient:
             sent += len(batch)
             self._acknowledge(len(batch))
 
-    def _upload(self, _control: socket.socket) -> None:
+    def _upload(self) -> None:
         in_flight: deque[tuple[wire.Future, _Upload | None]] = deque()
 
         def finish_oldest() -> None:
@@ -279,7 +292,7 @@ class RpcClient:
                 future = wire.call(self._up, "put", self._token, *arguments, timeout_seconds=_NO_TIMEOUT, is_async=True)
                 in_flight.append((future, upload if is_last else None))
 
-    def _poll(self, _control: socket.socket) -> None:
+    def _poll(self) -> None:
         seen = 0
         while True:
             items = wire.call(self._ctl, "poll", self._token, seen, timeout_seconds=_NO_TIMEOUT, is_async=True).wait()
@@ -296,7 +309,7 @@ class RpcClient:
                 else:
                     self._channel.post({"op": "message", "message": item["message"]})
 
-    def _download(self, _control: socket.socket) -> None:
+    def _download(self) -> None:
         in_flight: deque[tuple[wire.Future, int, int, Buffer, Callable[[], None] | None]] = deque()
 
         def finish_oldest() -> None:

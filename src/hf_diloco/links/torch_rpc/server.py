@@ -28,6 +28,7 @@ from hf_diloco.links.host.buffers import (
 )
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop, tick_seconds
+from hf_diloco.links.port.stream import stall_seconds
 from hf_diloco.links.torch_rpc import sandbox, wire
 from hf_diloco.links.torch_rpc.agent import Agent
 
@@ -96,8 +97,8 @@ class RpcServer:
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
         now = time.monotonic()
-        if now - self._last_call > self._timeout:
-            self._exit(f"no heartbeat from the learner for {self._timeout:g} s")
+        if now - self._last_call > stall_seconds(self._timeout):  # the listener notices a silent connection sooner
+            self._exit(f"no call from the learner for {stall_seconds(self._timeout):g} s")
         if now - self._channel.last_received_at > self._timeout:
             self._exit(f"the syncer has not responded for {self._timeout:g} s")
 
