@@ -7,6 +7,7 @@ import math
 import sys
 from typing import Any
 
+import torch
 from torch import nn
 
 from hf_diloco.errors import UnsupportedError
@@ -93,6 +94,10 @@ def _file_names(model: nn.Module, adapter: str) -> dict[str, str]:
 
     own = {id(tensor): name for name, tensor in [*model.named_buffers(), *model.named_parameters()]}
     state = model.state_dict(keep_vars=True)
+    for key, tensor in state.items():
+        if hasattr(tensor, "full_tensor") and id(tensor) in own:  # PEFT would gather a DTensor from all ranks
+            state[key] = torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+            own[id(state[key])] = own[id(tensor)]
     chosen = get_peft_model_state_dict(model, state_dict=state, adapter_name=adapter)
     computed = [name for name, tensor in chosen.items() if id(tensor) not in own]
     if computed:
