@@ -1,5 +1,7 @@
 """Tests for parsing addresses and reading secret files."""
 
+import os
+
 import pytest
 
 from hf_diloco.config import DiLoCoPlugin, read_secret_file, split_address
@@ -44,3 +46,14 @@ def test_group_access_to_secret_files_is_removed(tmp_path):
     directory.token.chmod(0o664)
     with pytest.raises(ConfigError, match="chmod 600"):
         directory.read_or_make_token()
+
+
+def test_file_system_without_permissions_causes_one_warning(tmp_path, monkeypatch, caplog):
+    directory = RunDirectory(tmp_path)
+    token = directory.read_or_make_token()
+    chmod = os.chmod
+    monkeypatch.setattr(os, "chmod", lambda path, _mode: chmod(path, 0o777))
+    for path in (directory.token, directory.certificate):
+        os.chmod(path, 0o600)
+    assert directory.read_or_make_token() == token == read_secret_file(directory.token)
+    assert caplog.text.count("ignores permissions") == 1

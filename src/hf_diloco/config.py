@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import functools
 import ipaddress
+import logging
 import math
 import os
 import pkgutil
 import shlex
 import stat
+import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -36,6 +39,8 @@ __all__ = [
     "read_secret_file",
     "split_address",
 ]
+
+logger = logging.getLogger(__name__)
 
 TRANSPORTS = ("auto", "rpc", "direct")
 TRANSPORT_VARIABLE = "HF_DILOCO_TRANSPORT"
@@ -248,7 +253,8 @@ def _is_host(text: str) -> bool:
 def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> str:
     """Return the text of a file that only its owner may access.
 
-    Any mode is accepted on a read-only mount, such as a Kubernetes or Docker secret, where it cannot be changed.
+    Any mode is accepted on a read-only mount, such as a Kubernetes or Docker secret, where it cannot be changed. A
+    file system that ignores modes causes a warning.
 
     Args:
         path: The file. A byte order mark, as Windows tools write it, is removed.
@@ -265,7 +271,8 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
                 with contextlib.suppress(OSError):  # reported below
                     os.fchmod(file.fileno(), mode & 0o700)
                 mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            if mode & 0o077 and not os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY:
+            is_exposed = mode & 0o077 and not os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY
+            if is_exposed and _check_modes_work(os.path.dirname(os.path.realpath(path))):
                 raise ConfigError(
                     f"{path} holds a secret but is accessible to other users (mode {mode:04o}). "
                     f"Run: chmod 600 {shlex.quote(str(path))}"
@@ -275,6 +282,25 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
         return content.decode("utf-16" if is_utf16 else "utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from error
+
+
+@functools.cache
+def _check_modes_work(directory: str) -> bool:
+    """Return whether a file in ``directory`` can be private, and warn once if it cannot."""
+    try:
+        with tempfile.NamedTemporaryFile(dir=directory, prefix=".probe-") as probe:
+            with contextlib.suppress(OSError):
+                os.chmod(probe.name, 0o600)
+            if not os.stat(probe.name).st_mode & 0o077:
+                return True
+    except OSError:  # unknown, because this user cannot write there
+        return True
+    logger.warning(
+        "The file system of %s ignores permissions, so other users of that disk can read the credentials in it. If you "
+        "do not trust them, use a directory on another disk.",
+        directory,
+    )
+    return False
 
 
 def _parse(name: str, value: str, kind: str) -> Any:
