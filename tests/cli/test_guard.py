@@ -58,7 +58,7 @@ def test_reported_exit_code_passes_through_a_launcher():
 
 
 def test_torchrun_ranks_get_the_full_grace_period():
-    command = [*GUARD, "--grace-seconds", "99.5", "printenv", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
+    command = [*GUARD, "--shutdown-seconds", "99.5", "printenv", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
     assert subprocess.check_output(command, text=True) == "100\n"
 
 

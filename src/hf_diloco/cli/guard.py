@@ -17,7 +17,14 @@ def guard(
     command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="The program and its arguments.")],
     grace_seconds: Annotated[
         float,
-        typer.Option(metavar="SECONDS", min=0, envvar=SHUTDOWN_VARIABLE, help="Time between SIGTERM and SIGKILL."),
+        typer.Option(
+            "--shutdown-seconds",
+            "--grace-seconds",
+            metavar="SECONDS",
+            min=0,
+            envvar=SHUTDOWN_VARIABLE,
+            help="Time between SIGTERM and SIGKILL.",
+        ),
     ] = 30.0,
     stopped_exit_code: Annotated[
         int,
