@@ -38,3 +38,16 @@ def test_later_stage_is_predicted(tmp_path, source):
     with pytest.raises(Stop) as raised:
         exec(compile(source, path, "exec"), {"__name__": "__main__", "now": now, "DiLoCoCallback": DiLoCoCallback})
     assert raised.value.args == SCRIPTS[source]
+
+
+@pytest.mark.parametrize(("package", "is_read"), [("diffusers", False), ("my_project", True)])
+def test_library_in_a_source_tree_is_not_read(tmp_path, package, is_read):
+    def run(name, source, **names):
+        (tmp_path / name).write_text(source)
+        exec(compile(source, tmp_path / name, "exec"), names)
+        return names
+
+    build = run("library.py", "def build():\n    trainer.train()", __name__=package)["build"]
+    assert (
+        run("train.py", "found = now()\nbuild", __name__="__main__", now=trains_later, build=build)["found"] is is_read
+    )

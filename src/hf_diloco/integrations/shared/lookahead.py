@@ -20,7 +20,8 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 _INTEGRATIONS = ("DiLoCo", "DiLoCoCallback")
-_LIBRARIES = {"hf_diloco", "torch", "accelerate", "transformers", "runpy", "pytest", "_pytest", "pluggy"}
+_LIBRARIES = {"hf_diloco", "torch", "accelerate", "transformers", "diffusers", "peft", "datasets"}
+_RUNNERS = {"pytest", "_pytest", "pluggy"}
 
 _Names = dict[str, Any]  # the globals of a module
 
@@ -60,7 +61,7 @@ def _callers() -> Iterator[tuple[str, int, _Names]]:
 def _is_program(names: _Names) -> bool:
     """Return whether a module's globals belong to the user's program rather than to a library."""
     package = str(names.get("__package__") or names.get("__name__")).partition(".")[0]
-    return package not in _LIBRARIES and package not in sys.stdlib_module_names
+    return package not in _LIBRARIES | _RUNNERS and package not in sys.stdlib_module_names
 
 
 def _nodes_ahead() -> Iterator[tuple[ast.AST, _Names]]:
@@ -102,8 +103,12 @@ def _own_functions(value: Any) -> Iterator[FunctionType]:
 
 
 def _body_of(function: FunctionType) -> list[ast.stmt]:
-    nodes = ast.walk(_parse(function.__code__.co_filename))
-    return [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == function.__name__]
+    return [node for node in _definitions(function.__code__.co_filename) if node.name == function.__name__]
+
+
+@functools.cache
+def _definitions(path: str) -> list[ast.FunctionDef]:
+    return [node for node in ast.walk(_parse(path)) if isinstance(node, ast.FunctionDef)]
 
 
 @functools.cache
