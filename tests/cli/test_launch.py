@@ -168,14 +168,13 @@ def test_scripts_that_never_join_are_reported(launch):
 
 
 @pytest.mark.long
-def test_launch_reports_why_training_has_not_started(launch):
-    run = launch("--steps", 20, "--other-model-at", 1)
-    wait_until(lambda: "Press Ctrl-C to stop" in run.output.read_text(), "what is said of it")
+def test_training_starts_without_a_learner_that_has_failed(launch):
+    run = launch("--steps", 20, "--other-model-at", 1, options=("--start-timeout-seconds", 3600))
+    assert run.wait() == 1, run.text()
     output = run.output.read_text()
     assert "Learner 1 was rejected: " in output or "Learner 0 was rejected: " in output  # whichever joined second
-    assert "Training has not started: the run is waiting for learners (" in output
-    run.signal(signal.SIGINT)
-    assert run.wait() == 1, run.text()
+    assert "Training starts without it" in output
+    assert run.directory.load_status().state == "finished"
     run.assert_nothing_left()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import contextlib
 import datetime
 import itertools
 import sys
@@ -29,6 +30,7 @@ from hf_diloco.monitoring.notices import Notices
 from hf_diloco.processes.activity import start_timer
 from hf_diloco.processes.child import Child, StopChannel, meaning
 from hf_diloco.processes.guard import stop_signals
+from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import learners_that_ended_here
 
@@ -68,7 +70,7 @@ class Supervisor(abc.ABC):
         self._max_restarts = max_restarts
         self._listen = listen
         self._num_stop_requests = 0
-        self._num_skipped = 0
+        self._num_skipped = self._num_exited = 0
         self._transport: str | None = None
         self._factories: dict[str, str] = {}  # a shard imports only what its own options name
         self._learner_messages = LearnerMessages()
@@ -202,6 +204,7 @@ class Supervisor(abc.ABC):
     def _start_learners(self, address: str, num_shards: int) -> None:
         logs = shorter(self.directory.logs)
         self.reporter.message(f"The syncer is listening on {address}. Logs: {logs}\n{self.describe_learners()}")
+        self.directory.possible_learners.unlink(missing_ok=True)  # left by a launcher that was killed
         shown_errors: set[str] = set()
         for learner_id in self.learner_ids:
             log = self.directory.logs / f"learner-{learner_id}.log"
@@ -263,12 +266,21 @@ class Supervisor(abc.ABC):
             if (text := worker.check()) and not worker.cancelled:
                 self.reporter.message(text, worker.style)
         texts = [learner.check() for learner in self.learners]  # check all before reporting, to know if any is left
+        self._announce_exits()
         for learner_id, learner, text in zip(self.learner_ids, self.learners, texts, strict=True):
             if text is None or learner.cancelled:
                 continue
             if learner.exit_code and self.syncer.exit_code is None:
                 text += f"\n{self._consequence_of_failure(learner_id)}"
             self.reporter.message(text, learner.style)
+
+    def _announce_exits(self) -> None:
+        """Tell a syncer that has not started training to stop waiting for learners that have exited for good."""
+        num_exited = sum(learner.exit_code is not None for learner in self.learners)
+        if self._num_exited < num_exited < len(self.learners) and not self.notices.merged:
+            self._num_exited = num_exited
+            with contextlib.suppress(OSError):  # the syncer then waits for its timeout
+                write_whole(self.directory.possible_learners, f"{len(self.learners) - num_exited}\n")
 
     def _report_notices(self) -> None:
         for text, style in self._learner_messages.poll():
@@ -283,8 +295,8 @@ class Supervisor(abc.ABC):
         exited = [who for who, learner in self.learners_by_id.items() if learner.exit_code is not None]
         is_training = any(row.state == "training" and row.learner_id not in exited for row in status.learners)
         text = "The other learners continue." if is_training else "No other learner is training at the moment."
-        if gate := start_gate(status):
-            text = f"Training has not started: the run is waiting{gate}. Press Ctrl-C to stop."
+        if start_gate(status):
+            text = "Training starts without it once enough learners for a merge are ready. Press Ctrl-C to stop."
         was_killed = (self.learners_by_id[learner_id].exit_code or 0) > 128
         if was_killed and (command := self.restart_command(learner_id)):
             text += f" To restart this learner: {command}"
@@ -330,6 +342,8 @@ class Supervisor(abc.ABC):
         self._stop(self.shards, waits_for_work=True)
         for channel in self._stop_channels:
             channel.close()
+        if self._num_exited:
+            self.directory.possible_learners.unlink(missing_ok=True)
         self._report_notices()
 
     def _stop(self, workers: Sequence[Worker], *, waits_for_work: bool = False) -> None:

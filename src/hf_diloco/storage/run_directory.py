@@ -74,6 +74,7 @@ class RunDirectory:
         self.last_rollback = self.path / "rollback.json"  # while it exists, that rollback is not repeated
         self.mirror_position = self.path / "mirror.json"  # the last upload to the mirror
         self.epochs = self.path / "epochs"  # the value of --epochs
+        self.possible_learners = self.path / "possible-learners"  # see `read_possible_learners`
         self.run_id = self.path / "run-id"
         self.format = self.path / run_format.NAME
         self.journal = self.path / "journal"
@@ -365,6 +366,13 @@ class RunDirectory:
         """Return the address that the last syncer listened on, if any."""
         try:
             return self.address.read_text(encoding="utf-8").strip() or None
+        except (OSError, ValueError):
+            return None
+
+    def read_possible_learners(self) -> int | None:
+        """Return how many learners can still join before the start, if the launcher has seen some exit for good."""
+        try:
+            return int(self.possible_learners.read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return None
 

@@ -312,6 +312,8 @@ class Syncer:
         if self.phase is not Phase.RUNNING:
             return
         if event is None and not self._pump.shards.reports:
+            if not self._run.rounds.started and (num_learners := self._directory.read_possible_learners()):
+                self._run.rounds.await_at_most(num_learners)
             self._run.tick()
         self._run.poll()
         if self._run.has_lost_first_learner:

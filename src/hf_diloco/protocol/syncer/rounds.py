@@ -129,6 +129,7 @@ class Rounds:
             member = self._new_member(learner_id, "")
             member.transition(Event.LEAVES)
         self._supplier = Supplier(self.members, self.traffic)
+        self._num_awaited = config.expected_learners  # at the start
         self._first_healed_at: float | None = None
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
         self.wake_at: float | None = None  # the next time at which to call `tick`
@@ -503,6 +504,10 @@ class Rounds:
         if self.phase is RunPhase.TRAINING and not is_at_end:
             self._merged_at.append(self.outer_step)  # the outer step stops once a learner has finished
 
+    def await_at_most(self, num_learners: int) -> None:
+        """Start with fewer learners than expected, though not with fewer than a quorum. Takes effect in `tick`."""
+        self._num_awaited = max(min(num_learners, self.config.expected_learners), self.config.min_quorum)
+
     def _open_start_gate(self, now: float) -> None:
         if self.started and all(member.instruction in STARTED for member in self.members.values()):
             return
@@ -513,7 +518,7 @@ class Rounds:
             late = now >= self._first_healed_at + self.config.start_timeout_seconds
             # Merges that began before a slow link was measured would leave it far behind.
             num_ready = sum(not member.upload_meter.is_probing for member in healed)
-            self.started = num_ready >= self.config.expected_learners or late
+            self.started = num_ready >= self._num_awaited or late
         if self.started and self.phase is RunPhase.TRAINING:
             for member in healed:
                 if member.instruction not in STARTED:
@@ -533,7 +538,7 @@ class Rounds:
             return {"learners_needed": quorum, "learners_here": num_training} if waits else {}
         opens_at = None if self._first_healed_at is None else self._first_healed_at + self.config.start_timeout_seconds
         return {
-            "learners_needed": self.config.expected_learners,
+            "learners_needed": self._num_awaited,
             "learners_here": sum(member.healed for member in self.members.connected()),
             "starts_in_seconds": None if opens_at is None else max(opens_at - now, 0.0),
         }
