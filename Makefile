@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
-SUITES := direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs slurm kubernetes ray
+SUITES := direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -89,6 +89,11 @@ suite-emulated: $(STAMP)  ## the GPU tests on an emulated CUDA device; needs g++
 suite-installs: $(STAMP)  ## train with the committed code on conda-forge's Python, the lower bounds and the newest releases
 	$(RUN) pip install --quiet uv
 	$(BIN)/python tests/platforms/check_installs.py
+
+suite-windows: $(STAMP)  ## a Windows learner under Wine trains beside a Linux one; needs micromamba, and root to install Wine
+	command -v wine || (apt-get update -q && apt-get install -qy --no-install-recommends wine wine64 binutils)
+	$(RUN) pip install --quiet uv
+	$(RUN) pytest tests/platforms/check_windows.py
 
 suite-slurm: $(STAMP)  ## run examples/cluster/slurm on a private three-node Slurm; requires root
 	PATH="$(abspath $(BIN)):$$PATH" bash tests/platforms/check_slurm.sh

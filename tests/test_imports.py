@@ -21,7 +21,7 @@ SOURCE = Path(hf_diloco.__file__).parent
 # From bottom to top. Packages in one layer never import each other.
 LAYERS = (
     ("errors", "_deprecated", "timebase"),
-    ("core", "libraries"),
+    ("core", "libraries", "systems"),
     ("algorithm",),
     ("protocol",),
     ("config", "kernels", "processes"),

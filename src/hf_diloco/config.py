@@ -11,7 +11,6 @@ import math
 import os
 import pkgutil
 import shlex
-import stat
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -28,6 +27,7 @@ from hf_diloco.core.settings import (
     require_types,
 )
 from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.systems import permission_bits
 
 __all__ = [
     "DEFAULT_NUM_FRAGMENTS",
@@ -228,8 +228,10 @@ def split_address(address: str, *, name: str = "syncer", any_port: bool = False)
     port = int(digits) if digits.isdecimal() and len(digits) <= 5 else -1
     lacks_port = _is_ipv6(text) and 0 < port < 1024  # fd00::1:2 is a host, whereas ::1:8080 has a port
     if lacks_port or not _is_host(host) or not (0 if any_port else 1) <= port < 65536:
+        hint = " A URL needs a tunnel; see docs/network.md." if "://" in text else ""
         raise ConfigError(
-            Setting(name, address), " is not an address; give host:port, such as 10.0.0.5:29600 or [fd00::5]:29600."
+            Setting(name, address),
+            f" is not an address; give host:port, such as 10.0.0.5:29600 or [fd00::5]:29600.{hint}",
         )
     return host, port
 
@@ -266,11 +268,11 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
     """
     try:
         with open(path, "rb") as file:
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            mode = permission_bits(file.fileno())
             if repair and mode & 0o070 and not mode & 0o007:
                 with contextlib.suppress(OSError):  # reported below
                     os.fchmod(file.fileno(), mode & 0o700)
-                mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+                mode = permission_bits(file.fileno())
             is_exposed = mode & 0o077 and not os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY
             if is_exposed and _check_modes_work(os.path.dirname(os.path.realpath(path))):
                 raise ConfigError(

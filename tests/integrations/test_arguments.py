@@ -174,7 +174,7 @@ def test_unsupported_platform_is_rejected(loop, start, monkeypatch):
     hub, _ = start(total_steps=1)
     monkeypatch.setattr(sys, "platform", "darwin")
     with pytest.raises(UnsupportedError, match=r"on Linux only; this is darwin"):
-        DiLoCo(*loop, plugin=plugin(0)).__enter__()
+        DiLoCo(*loop, plugin=dataclasses.replace(plugin(0), transport="rpc")).__enter__()
     with pytest.raises(UnsupportedError, match="on Linux only; this is darwin"):
         RpcSyncerLinks("127.0.0.1", 0, "secret")
     with DiLoCo(*loop, plugin=plugin(0), link=lambda: hub.connect(0)) as diloco:

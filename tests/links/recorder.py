@@ -4,6 +4,8 @@ import socket
 import threading
 import time
 
+from hf_diloco.links.port.stream import shut_down
+
 
 class Recorder:
     """A proxy that records the first byte of each connection and whether ``word`` is sent unencrypted."""
@@ -48,6 +50,11 @@ class Recorder:
                 sock.shutdown(socket.SHUT_RDWR)
             except OSError:
                 continue
+
+    def cut(self) -> None:
+        """Break the current connections."""
+        for sock in list(self._socks):
+            shut_down(sock)
 
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)

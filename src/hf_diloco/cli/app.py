@@ -10,12 +10,14 @@ import typer
 import hf_diloco
 from hf_diloco.cli.help import COMMON_OPTIONS, GroupedCommands, SectionedCommand
 from hf_diloco.errors import ConfigError
+from hf_diloco.systems import check_command
 
 
 class _Command(SectionedCommand):
     """A command whose errors name settings by their flags."""
 
     def invoke(self, ctx: Any) -> Any:
+        check_command(self.name or "")
         try:
             return super().invoke(ctx)
         except ConfigError as error:

@@ -35,6 +35,7 @@ from hf_diloco.links.port.token import read_token
 from hf_diloco.monitoring.formatting import SMALLER_FORMAT_REMEDY
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, LinkSteps, plan_links
 from hf_diloco.storage.status_file import Status, as_status
+from hf_diloco.systems import is_linux
 
 _TIMEOUT_SECONDS = 10.0
 _MEGABYTES = 16
@@ -225,12 +226,14 @@ def _transfer() -> Finding:
 
 
 def _machine() -> Iterator[Finding]:
-    yield _transfer()
+    if is_linux():  # the test needs the end of a syncer
+        yield _transfer()
     from hf_diloco.cli.device_check import check_devices  # imports torch
 
     yield from check_devices()
-    shared = psutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0
-    remedy = "" if shared >= _LEAST_SHARED else "DataLoader workers need more. With Docker, pass --shm-size 1g."
-    yield "/dev/shm", f"{decimal(shared)} free", remedy
+    if is_linux():
+        shared = psutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0
+        remedy = "" if shared >= _LEAST_SHARED else "DataLoader workers need more. With Docker, pass --shm-size 1g."
+        yield "/dev/shm", f"{decimal(shared)} free", remedy
     disk = psutil.disk_usage(".").free
     yield "disk", f"{decimal(disk)} free here", "" if disk >= _LEAST_DISK else "Make room for checkpoints and logs."

@@ -11,7 +11,7 @@ from torch import Tensor
 @functools.cache
 def has_streams(device: torch.device) -> bool:
     """Return whether the device supports asynchronous copies to and from pinned memory (CUDA, ROCm and XPU)."""
-    if device.type == "cpu" or not torch.accelerator.is_available():
+    if device.type in ("cpu", "mps") or not torch.accelerator.is_available():  # MPS lacks what `Marker` calls
         return False
     accelerator = torch.accelerator.current_accelerator()
     is_accelerator = accelerator is not None and accelerator.type == device.type

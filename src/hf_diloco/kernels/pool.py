@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 from collections import deque
@@ -10,6 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TypeVar
+
+from hf_diloco.systems import after_fork
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -25,7 +26,7 @@ class Pool:
     def __init__(self, num_threads: int) -> None:
         self.num_threads = num_threads
         self._forget_threads()
-        os.register_at_fork(after_in_child=self._forget_threads)
+        after_fork(self._forget_threads)
 
     def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
         """Apply ``function`` in parallel and yield the results in order. Closing the iterator cancels pending tasks."""

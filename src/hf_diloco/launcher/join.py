@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import fcntl
 import hashlib
 import itertools
 import os
@@ -30,6 +29,7 @@ from hf_diloco.processes.learner_processes import TERMINATED
 from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.storage.status_file import Status, as_status
+from hf_diloco.systems import fcntl
 
 _REQUEST_SECONDS = 5.0
 _STATUS_EVERY_SECONDS = 2.0

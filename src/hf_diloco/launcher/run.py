@@ -30,6 +30,7 @@ from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import holds_run, restore_if_empty
+from hf_diloco.systems import require_linux
 
 StrPath = str | os.PathLike[str]
 
@@ -101,6 +102,7 @@ class Run:
         metrics_port: int | None = None,
         transport: str | None = None,
     ) -> None:
+        require_linux("`Run`")
         config_files = [Path(path) for path in _as_list(accelerate_config)]
         DiLoCoPlugin(syncer=None, transport=choose_transport(transport))  # validates the inherited variables
         environment = {name: str(value) for name, value in (env or {}).items()}

@@ -29,6 +29,7 @@ from hf_diloco.links.transports import Arrival, Destination, Dialer, Ending, Sen
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.protocol.messages import Message
 from hf_diloco.protocol.shards import peer_name, peer_role
+from hf_diloco.systems import is_linux, require_linux
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ class NetworkLearnerLink:
 
     Raises:
         ConfigError: The token or the proxy setting is malformed, or the transport is unknown.
-        UnsupportedError: The platform is not Linux.
+        UnsupportedError: RPC was requested, and the platform is not Linux.
     """
 
     def __init__(
@@ -69,11 +70,14 @@ class NetworkLearnerLink:
         round_trip_seconds: float | None = None,
         locate: Callable[[], Address | None] = lambda: None,
     ) -> None:
-        helper.require_linux()
         proxy_for(host)  # report a malformed setting now instead of retrying
         self._locate = locate
         self.learner_id = learner_id
         self.transport = choose_transport(transport)  # "auto" becomes "direct" after a fallback
+        if self.transport == "rpc":
+            require_linux("The RPC transport")
+        elif not is_linux():
+            self.transport = "direct"
         identity = {
             "learner_id": learner_id,
             "incarnation": incarnation,

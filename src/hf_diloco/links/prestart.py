@@ -7,9 +7,10 @@ import os
 from hf_diloco.config import TRANSPORT_VARIABLE
 from hf_diloco.links.host import helper
 from hf_diloco.links.torch_rpc import CLIENT_ROLE, FORK_SERVER
+from hf_diloco.systems import is_linux
 
 
 def prestart_link() -> None:
     """Start the RPC fork server for this process's first link, unless it is running or RPC is turned off."""
-    if os.environ.get(TRANSPORT_VARIABLE) != "direct":
+    if is_linux() and os.environ.get(TRANSPORT_VARIABLE) != "direct":
         helper.start_ahead(FORK_SERVER, [CLIENT_ROLE])

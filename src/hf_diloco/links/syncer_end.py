@@ -23,6 +23,7 @@ from hf_diloco.links.torch_rpc.service import RpcService
 from hf_diloco.links.transports import fall_back, require_rpc
 from hf_diloco.protocol.message_json import to_wire
 from hf_diloco.protocol.messages import Message
+from hf_diloco.systems import require_linux
 
 _CLOSED = "the syncer closed the connection"
 
@@ -56,7 +57,7 @@ class NetworkSyncerLinks:
         link_timeout_seconds: float = 10.0,
         transport: str | None = None,
     ) -> None:
-        helper.require_linux()
+        require_linux("The syncer")
         self.transport = choose_transport(transport)  # "auto" becomes "direct" after a fallback
         self.address = join_address(listen_host, listen_port)
         self._listen = (listen_host, listen_port)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.activity import MIN_CPU_SHARE
+from hf_diloco.systems import is_linux
 
 _INTERVAL_SECONDS = 5.0
 _BEATS_PER_TIMEOUT = 10
@@ -40,7 +41,7 @@ class Heartbeat:
             on_progress: Called in a background thread with each heartbeat. That includes those of the other ranks on
                 this node, and those that the guard sends for a busy process such as a DataLoader worker.
         """
-        probe = _MainThreadProbe() if threading.current_thread() is threading.main_thread() else None
+        probe = _MainThreadProbe() if is_linux() and threading.current_thread() is threading.main_thread() else None
         if probe is not None and lifecycle.VARIABLE in os.environ:
             faulthandler.register(lifecycle.stack_signal(), file=2)
             lifecycle.report(lifecycle.EventKind.WATCHED, str(timeout_seconds))

@@ -7,7 +7,7 @@ import signal
 
 from hf_diloco.processes import lifecycle, tree
 
-KILLED = 128 + signal.SIGKILL
+KILLED = 128 + 9  # SIGKILL, for which Windows has no name
 TERMINATED = 128 + signal.SIGTERM
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import logging
 import os
@@ -38,6 +37,7 @@ from hf_diloco.storage import events, run_format, status_file
 from hf_diloco.storage.files import undo_interrupted_replacements, write_whole
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import tape_exists
+from hf_diloco.systems import fcntl
 
 logger = logging.getLogger(__name__)
 

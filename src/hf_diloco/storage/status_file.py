@@ -20,6 +20,7 @@ from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes.silence import with_silence
 from hf_diloco.storage.files import flush
+from hf_diloco.systems import is_linux
 
 NAME = "status.json"
 NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
@@ -159,7 +160,7 @@ class Status(Struct, kw_only=True):
     @property
     def is_local(self) -> bool:
         """Whether the status was written on this machine."""
-        return self.host == os.uname().nodename
+        return is_linux() and self.host == os.uname().nodename
 
     @property
     def is_behind(self) -> bool:

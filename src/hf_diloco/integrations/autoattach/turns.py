@@ -7,7 +7,6 @@ so without a lock several learners would write to the cache at the same time.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import functools
 import hashlib
 import os
@@ -19,6 +18,7 @@ from typing import Any
 
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.shared import joined
+from hf_diloco.systems import fcntl
 
 _HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested blocks and child processes skip it
 

@@ -7,7 +7,6 @@ its directory. Files are replaced atomically, and are never overwritten by a low
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import filecmp
 import logging
 import math
@@ -21,6 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+
+from hf_diloco.systems import fcntl
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,6 @@ outlive these processes or fill up /dev/shm.
 
 from __future__ import annotations
 
-import fcntl
 import itertools
 import math
 import mmap
@@ -16,19 +15,21 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+import psutil
 import torch
 from torch import Tensor
 
 from hf_diloco.core import memory
 from hf_diloco.errors import MessageError
 from hf_diloco.processes.memory_file import create_memory_file
+from hf_diloco.systems import fcntl
 
 PIECE_BYTES = 8 << 20  # the part of a payload that one RPC call carries
 WINDOW = 4  # pieces in flight per direction
 DISTANT_WINDOW = 2 * WINDOW  # keeps several streams busy while one recovers from a loss
 MAX_HELD_BYTES = memory.MAX_HELD_BYTES
 # a run with larger payloads would not fit on this host
-MAX_PAYLOAD_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+MAX_PAYLOAD_BYTES = psutil.virtual_memory().total // 2
 LEARNER_MAX_FREE_BYTES = 64 << 20  # a burst of large fragments must not stay in a learner's memory
 _GRAIN_BYTES = 1 << 16
 _MAX_FREE = 8  # the maximum number of open rounds

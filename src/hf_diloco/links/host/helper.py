@@ -10,7 +10,6 @@ import contextlib
 import ctypes
 import logging
 import os
-import resource
 import signal
 import site
 import socket
@@ -23,9 +22,9 @@ from pathlib import Path
 from typing import Any
 
 import hf_diloco
-from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.host.channel import Channel
 from hf_diloco.links.host.loop import Loop
+from hf_diloco.systems import after_fork, resource
 
 logger = logging.getLogger(__name__)
 
@@ -91,18 +90,9 @@ def watch_parent(parent: int) -> None:
 _END_SECONDS = 3.0
 
 
-def require_linux() -> None:
-    """Raise `UnsupportedError` unless running on Linux, which is needed for memfd, /proc and socket options."""
-    if not sys.platform.startswith("linux"):
-        raise UnsupportedError(
-            f"hf-diloco runs on Linux only; this is {sys.platform}. Run the learners and the syncer on Linux, for "
-            "example in a container."
-        )
-
-
 ahead: dict[str, tuple[subprocess.Popen[bytes], socket.socket]] = {}  # processes that wait for their first use
 _settings_ahead: dict[str, list[str | None]] = {}  # the values of _SETTINGS when each of them was started
-os.register_at_fork(after_in_child=ahead.clear)  # they belong to the parent
+after_fork(ahead.clear)  # they belong to the parent
 has_opened_link = threading.Event()  # once set, a standby learner must not restart itself
 
 

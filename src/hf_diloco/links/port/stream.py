@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import math
-import os
-import selectors
 import socket
 import ssl
-import struct
-import sys
-import termios
 import threading
 import time
 import weakref
 
 from hf_diloco.errors import MessageError
 from hf_diloco.links.host.loop import READ, WRITE, tick_seconds
+from hf_diloco.systems import SocketSelector, after_fork, round_trip_ratio, unacknowledged_bytes
 
 _TLS_RECORD_BYTES = 16 << 10  # OpenSSL may already have taken up to one record from the socket
 _MAX_BATCH_BYTES = 256 << 10
 _BATCH_SECONDS = 0.5
 _TIMEOUTS_PER_STALL = 6
-_TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of Linux's struct tcp_info
 
 _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -152,26 +145,15 @@ class Stream:
                 raise StreamError(f"a stream stalled for {limit_seconds:g} s")
 
     def _wait(self, event: int, timeout_seconds: float | None) -> bool:
-        with selectors.PollSelector() as selector:
+        with SocketSelector() as selector:
             selector.register(self._sock, event)
             return bool(selector.select(timeout_seconds))
 
     def unacknowledged_bytes(self) -> int:
-        """Return the number of bytes still in the kernel send buffer, or 0 if unknown."""
-        try:
-            return int.from_bytes(fcntl.ioctl(self._sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-        except (OSError, ValueError):
-            return 0
+        return unacknowledged_bytes(self._sock)
 
     def round_trip_ratio(self) -> float:
-        """Return the ratio of the current round-trip time to the shortest one, or infinity if it is unknown."""
-        try:
-            current, shortest = _TCP_INFO.unpack(
-                self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            )
-            return float(current / shortest)
-        except (OSError, struct.error, ZeroDivisionError):
-            return math.inf
+        return round_trip_ratio(self._sock)
 
     def shut_down(self) -> None:
         """Shut down the socket to interrupt any blocked reads and writes."""
@@ -194,4 +176,4 @@ def _close_inherited_sockets() -> None:
         sock.close()
 
 
-os.register_at_fork(after_in_child=_close_inherited_sockets)
+after_fork(_close_inherited_sockets)
