@@ -1,0 +1,58 @@
+"""Training script for door_to_door.py, which fine-tunes all weights of a model for one epoch with TRL.
+
+It knows nothing of hf-diloco. It pads its steps with sleep, as if each host had its own device, and logs its times.
+"""
+
+import argparse
+import time
+from pathlib import Path
+
+import torch
+from datasets import load_dataset
+from transformers import AutoModelForCausalLM, TrainerCallback
+from trl import SFTConfig, SFTTrainer
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("model")
+parser.add_argument("name")
+parser.add_argument("--step-seconds", type=float, required=True)
+parser.add_argument("--learning-rate", type=float, required=True)
+options = parser.parse_args()
+
+
+def log(event):
+    with Path(f"{options.name}.times").open("a") as file:
+        print(event, time.time(), file=file)
+
+
+class Pace(TrainerCallback):
+    """Pads and logs each step."""
+
+    def on_step_begin(self, *args, **kwargs):
+        log("begin")
+        self.ends_at = time.time() + options.step_seconds
+
+    def on_optimizer_step(self, *args, **kwargs):
+        time.sleep(max(self.ends_at - time.time(), 0))
+        log("end")
+
+
+arguments = SFTConfig(
+    options.name, num_train_epochs=1, per_device_train_batch_size=1, learning_rate=options.learning_rate, bf16=False,
+    gradient_checkpointing=False, save_strategy="no", use_cpu=True, report_to="none", disable_tqdm=True,
+)  # fmt: skip
+trainer = SFTTrainer(
+    model=AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32),
+    args=arguments,
+    train_dataset=load_dataset("json", data_files="train.jsonl", split="train", cache_dir=f"{options.name}-data"),
+    callbacks=[Pace()],
+)
+log("ready")
+while not Path(f"{options.name}.go").exists():  # so that the time of the imports does not decide who starts first
+    time.sleep(0.02)
+log("called")
+try:
+    trainer.train()
+finally:
+    log("returned")
+trainer.save_model()
