@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,6 +17,7 @@ from torch import Tensor
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.algorithm.codec import as_exact_bf16
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import MAX_QUEUED_BYTES
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
 from hf_diloco.learner.agreement import Ranks
@@ -24,6 +27,7 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
+from hf_diloco.model.base_files import BaseMatcher, base_files, base_name
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol import messages as ms
 
@@ -159,7 +163,7 @@ class JoinTimeout:
             return f"the syncer at {self._address} to respond; it may be loading or saving the model"
         num_held = sum(own.version is not None for own in progress.fragments)
         if not num_held:
-            return "the first fragment of the global parameters; a new run first has to get them from a learner"
+            return "the first fragment of the global parameters; a new run first gets them from a learner or the Hub"
         if num_held < len(progress.fragments):
             self._download = self._download or TransferProgress(len(progress.fragments))
             self._download.update(num_held)
@@ -210,27 +214,68 @@ def supply(
     ranks: Ranks | None = None,
     interrupted: Callable[[], bool] = never,
 ) -> None:
-    """Upload the model's parameters, buffers and config files to the syncer to initialize the run."""
-    logger.info("[learner %d] sending the initial parameters", learner_id)
+    """Answer the syncer's request for the parameters, buffers and config files that initialize the run."""
+    request = exchange.progress.values_request
     upload = Upload(learner_id, exchange, interrupted)
-    for index, fragment in enumerate(exchange.fragments):
-        upload.send(*fragment_upload(index, parameters.read(fragment).result()))
-        if ranks is not None:
-            ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
+    fragments = _read_fragments(exchange.fragments, parameters, ranks)
+    if request.wants_offer:
+        upload.send(_offer(fragments, parameters), _EMPTY)
+        return
+    logger.info("[learner %d] sending the initial parameters", learner_id)
+    omitted = set(request.omitted)
+    for fragment, values in fragments:
+        upload.send(*fragment_upload(fragment, values, omitted))
     running = parameters.running()
     for name, tensor in parameters.constants():
-        halves = as_exact_bf16(tensor)
-        kind = partial(ms.SupplyConstant, is_running=name in running, is_bf16=halves is not None)
-        _send_tensor(upload, kind, name, tensor, halves)
+        kind = partial(ms.SupplyConstant, is_running=name in running)
+        if name in omitted:
+            _send_tensor(upload, partial(kind, is_omitted=True), name, tensor, _EMPTY)
+        else:
+            halves = as_exact_bf16(tensor)
+            _send_tensor(upload, partial(kind, is_bf16=halves is not None), name, tensor, halves)
     send_files(upload, files)
     upload.send(ms.Supplied(global_step=global_step), _EMPTY)
 
 
-def fragment_upload(index: int, values: Tensor) -> tuple[ms.SupplyFragment, Tensor]:
-    """Return the message and the payload that upload the initial values of a fragment."""
+def _read_fragments(
+    fragments: Iterable[Fragment], parameters: ModelParameters, ranks: Ranks | None
+) -> Iterator[tuple[Fragment, Tensor]]:
+    for fragment in fragments:
+        yield fragment, parameters.read(fragment).result()
+        if ranks is not None:
+            ranks.barrier()  # otherwise the other ranks would copy all their rows, and could time out
+
+
+def _pieces(fragment: Fragment, values: Tensor) -> Iterator[tuple[FragmentSlice, Tensor]]:
+    return ((piece, values[piece.offset : piece.offset + piece.num_parameters]) for piece in fragment.slices)
+
+
+def _offer(fragments: Iterable[tuple[Fragment, Tensor]], parameters: ModelParameters) -> ms.OfferBase:
+    """Compare the model with the files that it was loaded from. The other ranks take part as in an upload."""
+    base = base_name(parameters.model)
+    matcher = BaseMatcher(base_files(base))
+    for fragment, values in fragments:
+        for piece, part in _pieces(fragment, values):
+            start = piece.first_row * math.prod(piece.shape[1:])
+            matcher.compare(piece.name, parameters.shapes[piece.name], part, start)
+    for name, tensor in parameters.constants():
+        matcher.compare(name, tuple(tensor.shape), tensor)
+    return ms.OfferBase(name=base, tensors=matcher.matches())
+
+
+def fragment_upload(
+    fragment: Fragment, values: Tensor, omitted: Collection[str] = ()
+) -> tuple[ms.SupplyFragment, Tensor]:
+    """Return the message and the payload that upload the initial values of a fragment, except ``omitted`` tensors."""
+    names = tuple(name for name in fragment.names if name in omitted)
+    message = ms.SupplyFragment(fragment_index=fragment.index, omitted=names)
+    if names == fragment.names:
+        return message, _EMPTY
+    if names:
+        values = torch.cat([part for piece, part in _pieces(fragment, values) if piece.name not in omitted])
     if (halves := as_exact_bf16(values)) is None:
-        return ms.SupplyFragment(fragment_index=index), values.view(torch.uint8)
-    return ms.SupplyFragment(fragment_index=index, wire_format="bf16"), halves
+        return message, values.view(torch.uint8)
+    return replace(message, wire_format="bf16"), halves
 
 
 def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:

@@ -35,6 +35,7 @@ from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.model.base_files import base_files, base_name
 from hf_diloco.model.digests import sample_digest
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
@@ -126,6 +127,7 @@ class Leader(Rank):
             resumed_at=resumed_at,
             run_key=resumed_from,
             weights_digest=sample_digest(parameters.trainable, parameters.shared_digests()),
+            has_base_files=bool(base_files(base_name(parameters.model))),
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=training,
         )

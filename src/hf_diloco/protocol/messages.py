@@ -120,6 +120,7 @@ class Hello:
     roundings: tuple[Rounding | None, ...] = ()  # Each fragment has the `Applied.rounding` of its version.
     download_seconds_per_byte: float | None = None  # The learner measured this on its previous connection.
     weights_digest: str = ""  # equal for learners that loaded the same weights; empty if unknown
+    has_base_files: bool = False  # its weights may be those of safetensors files, which the syncer could get itself
     saved_work: SavedWork | None = None  # of its checkpoint, until it has received global parameters
     training: TrainingSpec | None = None  # None if the optimizer is unknown
     schedule: tuple[Schedule, int] | None = None  # of its last `ScheduleApplied`, which may have been lost
@@ -144,12 +145,32 @@ class Probe(Stamped):
     is_result: bool = False  # answers the last echo, so that its stamp reports the download rate
 
 
+class BaseTensor(NamedTuple):
+    """A tensor of a learner's model that still has the values of a safetensors file."""
+
+    name: str
+    path: str  # of the file on the learner's host; a path in the Hub's cache also names the model and its revision
+    key: str  # of the tensor in the file
+    dtype: str  # that it was converted to while loading, as in "bfloat16"
+    num_values: int
+    digest: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class OfferBase:
+    """Lists the tensors that the syncer may find elsewhere. Its empty payload keeps it behind the probes."""
+
+    name: str  # the Hub id or the directory that the script has loaded
+    tensors: tuple[BaseTensor, ...]
+
+
 @dataclass(frozen=True, kw_only=True)
 class SupplyFragment:
     """Uploads the initial parameters of one fragment. The payload is fp32, or bf16 if that is lossless."""
 
     fragment_index: int
     wire_format: Literal["fp32", "bf16"] = "fp32"
+    omitted: tuple[str, ...] = ()  # the tensors that the payload leaves out, because the syncer has them
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,6 +182,7 @@ class SupplyConstant:
     shape: tuple[int, ...]
     is_running: bool = False  # a batch norm statistic, which changes during training
     is_bf16: bool = False  # the payload is bf16, which holds these fp32 values exactly
+    is_omitted: bool = False  # the payload is empty, because the syncer has the tensor
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -398,6 +420,9 @@ class CheckpointAhead:
 class SendValues:
     """Requests the initial parameters from the first learner."""
 
+    wants_offer: bool = False  # the learner answers with `OfferBase` instead, and is then asked again
+    omitted: tuple[str, ...] = ()  # the offered tensors that the syncer has found
+
 
 @dataclass(frozen=True, kw_only=True)
 class SendContentKeys:
@@ -604,7 +629,7 @@ class ShardControl(Stamped):
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
-    | SetSchedule | ScheduleApplied | RunAdvanced | TrainedExamples | Probe
+    | SetSchedule | ScheduleApplied | RunAdvanced | TrainedExamples | OfferBase | Probe
     | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying

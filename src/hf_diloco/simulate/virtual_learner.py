@@ -327,7 +327,7 @@ class VirtualLearner:
                 self._schedule = self._schedule or Schedule(decay_factor=welcome.weight_decay_factor)
             case OperationKind.SUPPLY:
                 for one in self._exchange.fragments:
-                    self._exchange.send(*fragment_upload(one.index, self.model.read(one)))
+                    self._exchange.send(*fragment_upload(one, self.model.read(one)))
                 self._exchange.send(ms.Supplied(), _EMPTY)
             case OperationKind.CUT:
                 values = self.model.read(fragment)

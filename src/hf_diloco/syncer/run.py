@@ -45,6 +45,7 @@ from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
 from hf_diloco.syncer.learners.admission import Admission
+from hf_diloco.syncer.learners.base_model import BaseFetch
 from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
@@ -93,6 +94,7 @@ class RunCoordinator:
         )
         self.initial_model = InitialModel()
         self._supplier_id = run_spec.learner_id  # or a learner with the same weights and a faster link
+        self._base_fetch: BaseFetch | None = None
         self._constants = ConstantsService(self.initial_model, links)
         self.saved = False
         self.num_restarts = resumption.num_restarts  # of the syncer, after it died
@@ -359,12 +361,25 @@ class RunCoordinator:
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         if not self.initial_model.complete and learner_id != self._supplier_id:
             return  # it answers the request of a run that was abandoned, or a faster learner has taken over
-        if self.initial_model.take(message, payload, self.state):
+        if isinstance(message, ms.OfferBase):
+            if self._base_fetch is None and not self.initial_model.complete:
+                self._base_fetch = BaseFetch(message, self.rounds.members[learner_id].upload_meter.seconds_per_byte)
+        elif self.initial_model.take(message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._constants.answer_all(supplier=learner_id)
             self._handle(learner_id, message)
             self.ledger.begin(self.outer_step)
             self.checkpointer.begin()  # training starts only when the run can be resumed
+
+    def _poll_base_fetch(self) -> None:
+        if self._base_fetch is None or not self._base_fetch.is_over or not self._is_connected(self._supplier_id):
+            return
+        self.initial_model.base, warning = self._base_fetch.result()
+        self._base_fetch = None
+        if warning:
+            self._tape.warn(warning, [self._supplier_id])
+            self._links.send([self._supplier_id], ms.Notice(text=warning))
+        self._send(self.rounds.supplier.request_rest(self.initial_model.base, time.monotonic()))
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
@@ -415,6 +430,7 @@ class RunCoordinator:
 
     def poll(self) -> None:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
+        self._poll_base_fetch()
         arrivals = self._take_reports()
         self._perform(())
         self.evaluations.final.begin_if_settled()
@@ -588,6 +604,8 @@ class RunCoordinator:
 
     def close(self) -> None:
         """Stop background work and free the merge buffers. Idempotent."""
+        if self._base_fetch is not None:
+            self._base_fetch.close()
         self._updates.owner.close()
         self._shards.close()
 

@@ -148,6 +148,7 @@ class LearnerState:
         self._next_schedule: ms.SetSchedule | None = None
         self.missed: ms.RunAdvanced | None = None  # the progress of the run during a pause
         self._min_global_step = 0.0  # part of every later schedule, since a replay only applies the last one of a step
+        self.values_request = ms.SendValues()
         self.must_evaluate = False
         self.best_score: float | None = None  # of the run's previous evaluations
         self._pause_at_step: int | None = None  # in a replay, the inner step to pause at
@@ -310,6 +311,7 @@ class LearnerState:
             case ms.CheckpointAhead():
                 self._on_checkpoint_ahead(message)
             case ms.SendValues():
+                self.values_request = message
                 self._prioritize(OperationKind.SUPPLY)
             case ms.Start():
                 self._transition(StageEvent.START)

@@ -128,7 +128,7 @@ class Rounds:
         for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
             member.transition(Event.LEAVES)
-        self._supplier = Supplier(self.members, self.traffic)
+        self.supplier = Supplier(self.members, self.traffic)
         self._num_awaited = config.expected_learners  # at the start
         self._first_healed_at: float | None = None
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
@@ -303,7 +303,7 @@ class Rounds:
             held.reachable = fragment_index not in self._remote_fragments
         self._to_publish.update(range(len(self.current)))
         self.open_rounds.forget_asks(learner_id)
-        self._supplier.introduce(learner_id, hello)
+        self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
         member.apply_lag_steps = hello.apply_lag_steps
@@ -338,10 +338,10 @@ class Rounds:
             member.absent_because = message.reason
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
         self.open_rounds.forget_asks(member.learner_id)
-        self._supplier.forget(member.learner_id)
+        self.supplier.forget(member.learner_id)
 
     def _on_supplied(self, message: ms.Supplied) -> None:
-        self._supplier.complete()
+        self.supplier.complete()
         if not self.has_values:  # the values only count once they are saved
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
@@ -427,7 +427,7 @@ class Rounds:
     def _next_actions(self, now: float) -> list[Action]:
         self._retire(now)
         if not self.has_values:
-            self._actions += self._supplier.request(now)
+            self._actions += self.supplier.request(now)
         self._open_start_gate(now)
         self.members.refresh(now)
         self.traffic.refresh(self.outer_step, self._due.wanted_interval)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from hf_diloco.protocol.messages import Hello, Send, SendValues
@@ -21,24 +23,27 @@ class ReplaceSupplier:
 
 
 class Supplier:
-    """Asks the first learner, and changes to one with the same weights if that would finish much sooner."""
+    """Asks the first learner, and changes to one with the same weights if that would finish much sooner.
+
+    A learner with a pre-trained model is first asked where that came from, and then for what the syncer cannot find.
+    """
 
     def __init__(self, members: Members, traffic: Traffic) -> None:
         self._members = members
         self._traffic = traffic
-        self._models: dict[int, tuple[str, int, str]] = {}  # by learner, what identifies its starting point
+        self._hellos: dict[int, Hello] = {}  # of the connected learners
         self._learner_id: int | None = None
-        self._asked_at: float | None = None  # None once the upload is complete
+        self._asked_at: float | None = None  # None unless an upload is in progress
+        self._share = 1.0  # of the trainable parameters that it contains
 
     def introduce(self, learner_id: int, hello: Hello) -> None:
         """Record a new connection. A partial upload was discarded with the previous one."""
         self.forget(learner_id)
-        if hello.weights_digest:
-            self._models[learner_id] = hello.weights_digest, hello.resumed_at, hello.bookmark
+        self._hellos[learner_id] = hello
 
     def forget(self, learner_id: int) -> None:
         """Record that a learner has disconnected."""
-        self._models.pop(learner_id, None)
+        self._hellos.pop(learner_id, None)
         if self._learner_id == learner_id:
             self._learner_id = None
 
@@ -51,13 +56,13 @@ class Supplier:
         if self._learner_id is None:
             linked = self._members.linked(set(self._members))
             return [self._ask(min(linked), now)] if linked else []
-        if self._asked_at is None or self._learner_id not in self._models:
+        if self._asked_at is None:
             return []
         seconds = {}
-        for learner_id, model in self._models.items():
+        for learner_id, hello in self._hellos.items():
             seconds_per_byte = self._members[learner_id].upload_meter.seconds_per_byte
-            if model == self._models[self._learner_id] and seconds_per_byte is not None:
-                seconds[learner_id] = self._traffic.model_seconds(seconds_per_byte)
+            if _start_alike(hello, self._hellos[self._learner_id]) and seconds_per_byte is not None:
+                seconds[learner_id] = self._share * self._traffic.model_seconds(seconds_per_byte)
         if self._learner_id not in seconds:
             return []
         fastest = min(seconds, key=seconds.__getitem__)
@@ -66,7 +71,22 @@ class Supplier:
             return []
         return [ReplaceSupplier(self._learner_id, fastest), self._ask(fastest, now)]
 
+    def request_rest(self, found: Collection[str], now: float) -> Send:
+        """Return the request for all tensors except those that the syncer has ``found``."""
+        assert self._learner_id is not None
+        sizes = {name: math.prod(shape) for name, shape in self._hellos[self._learner_id].shapes}
+        self._share = 1 - sum(sizes.get(name, 0) for name in found) / max(sum(sizes.values()), 1)
+        self._asked_at = now
+        return Send((self._learner_id,), SendValues(omitted=tuple(found)))
+
     def _ask(self, learner_id: int, now: float) -> Send:
         self._learner_id = learner_id
-        self._asked_at = now
-        return Send((learner_id,), SendValues())
+        self._asked_at = None
+        if self._hellos[learner_id].has_base_files:
+            return Send((learner_id,), SendValues(wants_offer=True))
+        return self.request_rest((), now)
+
+
+def _start_alike(one: Hello, other: Hello) -> bool:
+    has_same_weights = bool(one.weights_digest) and one.weights_digest == other.weights_digest
+    return has_same_weights and (one.resumed_at, one.bookmark) == (other.resumed_at, other.bookmark)

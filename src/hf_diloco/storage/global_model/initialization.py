@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 import torch
 from safetensors.torch import save
@@ -10,6 +12,7 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import decode
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage.checkpoint import check_plain_name
@@ -18,12 +21,20 @@ from hf_diloco.storage.global_model.state import GlobalState
 _NAMED = 3  # buffers listed in a warning
 
 
+class MappedTensor(NamedTuple):
+    """A pre-trained tensor in a file of the syncer's host."""
+
+    stored: Tensor
+    dtype: torch.dtype  # that the learner has loaded it in
+
+
 @renamed(settle="average_buffers", settled="has_new_buffers")
 class InitialModel:
     """Collects the model's fragments, constants (frozen parameters and buffers) and files from a learner."""
 
     def __init__(self) -> None:
         self.complete = False
+        self.base: dict[str, MappedTensor] = {}  # by name, the tensors that the upload may omit
         self.constants: dict[str, Tensor] = {}
         self.files: dict[str, bytes] = {}
         self.has_new_buffers = False  # the constants differ from those of earlier checkpoints
@@ -54,7 +65,7 @@ class InitialModel:
         if isinstance(message, ms.SupplyFragment):
             self._take_fragment(message, payload, state)
         elif isinstance(message, ms.SupplyConstant):
-            self.constants[message.name] = _tensor(message, payload)
+            self.constants[message.name] = self._constant(message, payload)
             if message.is_running:
                 self.running.add(message.name)
         elif isinstance(message, ms.SupplyFile):
@@ -64,6 +75,7 @@ class InitialModel:
             if missing:
                 raise MessageError(f"the initial value of fragment {min(missing)} was not sent")
             state.begin_at(message.global_step)
+            self.base = {}
             self.complete = True
         return self.complete
 
@@ -123,17 +135,48 @@ class InitialModel:
         index = message.fragment_index
         if not 0 <= index < state.layout.num_fragments:
             raise MessageError(f"there is no fragment {index}")
-        value = decode(payload, message.wire_format, (state.layout.fragments[index].num_parameters,))
+        value = self._assemble(message, payload, state.layout)
         if not bool(torch.isfinite(value).all()):
             raise MessageError(f"the initial value of fragment {index} holds NaN or infinite values")
         state.set_initial(index, value)
         self._fragments.add(index)
 
+    def _assemble(self, message: ms.SupplyFragment, payload: Tensor, layout: FragmentLayout) -> Tensor:
+        """Return the values of a fragment, from the payload and the base model."""
+        slices = layout.fragments[message.fragment_index].slices
+        sizes = [0 if piece.name in message.omitted else piece.num_parameters for piece in slices]
+        uploaded = decode(payload, message.wire_format, (sum(sizes),)) if any(sizes) else torch.empty(0)
+        if not message.omitted:
+            return uploaded
+        parts = list(torch.split(uploaded, sizes))
+        for index, piece in enumerate(slices):
+            if piece.name in message.omitted:
+                stored, dtype = self._mapped(piece.name, layout.shapes[piece.name])
+                start = piece.first_row * math.prod(piece.shape[1:])
+                parts[index] = stored.view(-1)[start : start + piece.num_parameters].to(dtype).float()
+        return torch.cat(parts)
 
-def _tensor(message: ms.SupplyConstant | ms.Statistic, payload: Tensor) -> Tensor:
+    def _constant(self, message: ms.SupplyConstant, payload: Tensor) -> Tensor:
+        if not message.is_omitted:
+            return _tensor(message, payload)
+        stored, dtype = self._mapped(message.name, message.shape)
+        return stored.to(dtype).to(_dtype(message), copy=True)
+
+    def _mapped(self, name: str, shape: tuple[int, ...]) -> MappedTensor:
+        if name not in self.base or self.base[name].stored.shape != shape:
+            raise MessageError(f"the upload omits {name[:80]!r}, which the syncer does not have")
+        return self.base[name]
+
+
+def _dtype(message: ms.SupplyConstant | ms.Statistic) -> torch.dtype:
     dtype = getattr(torch, message.dtype, None)
     if not isinstance(dtype, torch.dtype) or any(size < 0 for size in message.shape):
         raise MessageError(f"constant {message.name!r} has unknown dtype {message.dtype!r} or shape {message.shape}")
+    return dtype
+
+
+def _tensor(message: ms.SupplyConstant | ms.Statistic, payload: Tensor) -> Tensor:
+    dtype = _dtype(message)
     count = torch.Size(message.shape).numel()
     if isinstance(message, ms.SupplyConstant) and message.is_bf16:
         return decode(payload, "bf16", message.shape).to(dtype)
