@@ -89,9 +89,7 @@ def test_slow_learner_neither_delays_nor_shrinks_the_merges_of_the_others():
     assert max(update["merged_at"] - update["at_step"] for update in fast) <= 1
     assert max(update["steps"] for update in fast) <= 24
     assert {update["shares"] for update in fast if len(update["participants"]) == 2} == {(2, 1.0, 0.0)}
-    assert {(update["wire_format"], update["discount"], update["diverged_at"]) for update in slow} == {
-        ("int2", 1, None)
-    }
+    assert {update["wire_format"] for update in slow} == {"int2"}
     assert statistics.median(update["steps"] for update in slow) <= 60
 
 
@@ -115,14 +113,35 @@ def test_late_joiner_catches_up_on_a_slow_link():
     run = Run([1, 1, 700], total_steps=900, expected_learners=2)
     run.cut(2, 30)
     *_, last = (update for update in run.finish().updates(2) if update["merged_at"] < 900)
-    assert last["diverged_at"] is None
     assert last["merged_at"] - last["anchor"][1] < 100
 
 
 def test_learner_that_cannot_follow_does_not_move_the_model_twice():
-    run = Run([1, 1, 5000]).finish()
-    assert max(update["discount"] for update in run.updates(2)) < 0.1
+    run = Run([1, 1, 5000])
+    run.run()
+    assert not run.updates(2)
+    assert run.syncer.ledger.account(2).tokens_lost == run.models[2].num_steps
+    assert run.saved_at <= run.processes[0].milestones.last_step_at + 3
     assert float(run.state.published[0].mean()) == pytest.approx(300, rel=0.02)
+
+
+@pytest.mark.parametrize(("link", "is_averaged"), [(180, False), (400, True)])
+def test_update_that_spans_three_merges_is_averaged_in(link, is_averaged):
+    updates = Run([1, 1, link], 240, sync_every=24).finish().updates(2)
+    steady = [update for update in updates if 100 < update["merged_at"] < 240]
+    assert {update["diverged_at"] is not None for update in steady} == {is_averaged}
+    assert all(update["shares"][2] == pytest.approx(is_averaged / 3, abs=0.1) for update in steady)
+
+
+@pytest.mark.parametrize("link", [180, 900])
+def test_last_updates_count_by_their_share_after_the_others_have_left(link):
+    run = Run([1, 1, link], sync_every=24)
+    for who, seconds in enumerate([160, 160, 164]):
+        run.at(seconds, partial(run.preempt, who, 500, 500))
+    run.run(until=600)
+    alone = [one for one in run.updates(2) if len(one["participants"]) == 1 and one["steps"] > 24]
+    assert alone
+    assert max(one["shares"][1] + one["shares"][2] for one in alone) < 0.6
 
 
 def test_choices_do_not_depend_on_the_unit_of_time():

@@ -349,8 +349,9 @@ class Exchange:
             self._notify()
 
     def _on_message(self, message: ms.Message, payload: Tensor | None, arrived_at: float) -> None:
-        if isinstance(message, ms.Welcome):
-            for probe in probes(message):
+        welcome = self.progress.welcome if isinstance(message, ms.SendProbes) else message
+        if isinstance(welcome, ms.Welcome):
+            for probe in probes(welcome):
                 self.send(probe, _incompressible(probe.num_bytes) if probe.num_bytes else None)
         if request := self.constants.handle(message, payload):
             self.send(request)

@@ -86,6 +86,7 @@ class LinkMeter:
         self._complete_until: float | None = None  # no payload that was sent by this time is still in transit
         self._awaited: tuple[float, int] | None = None  # when a payload in transit was sent, and its size
         self._is_overdue = False
+        self._expects_probes = False
 
     @property
     def is_probing(self) -> bool:
@@ -101,6 +102,12 @@ class LinkMeter:
         """Keep the estimate for a new connection, whose other end may have another clock."""
         self._delays.clear()
         self._probes = self._complete_until = self._awaited = None
+
+    def expect_probes(self) -> bool:
+        """Let the next probes replace the estimate. Return ``False`` if they are expected already."""
+        was_expecting = self._expects_probes
+        self._expects_probes = True
+        return not was_expecting
 
     def record(self, message: ms.Message, now: float) -> None:
         """Record the arrival of a message, which happened ``now`` unless its stamp has an earlier time."""
@@ -148,7 +155,9 @@ class LinkMeter:
             return
         self._probes.append(seconds / num_bytes if seconds > NOISE_SECONDS else 0.0)
         if len(self._probes) == NUM_PROBES:
-            if self.seconds_per_byte is None:
+            if self.seconds_per_byte is None or self._expects_probes:
+                self._expects_probes = False
+                self._samples.clear()
                 self.seconds_per_byte = statistics.median(self._probes)
                 self._samples.append(self.seconds_per_byte)
             self._probes = None

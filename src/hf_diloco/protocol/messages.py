@@ -37,6 +37,9 @@ class RoundId(NamedTuple):
     number: int
 
 
+NO_ROUND = RoundId(0, 0)
+
+
 class Shares(NamedTuple):
     """How much the updates of one merge count. See :mod:`hf_diloco.protocol.syncer.shares`."""
 
@@ -425,6 +428,11 @@ class SendValues:
 
 
 @dataclass(frozen=True, kw_only=True)
+class SendProbes:
+    """Asks a learner to repeat the probes with which it answered :class:`Welcome`."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class SendContentKeys:
     """Asks a learner to repeat its ``Hello`` with the keys by which a run of release 0.5.0 knows local files."""
 
@@ -630,7 +638,7 @@ Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
     | SetSchedule | ScheduleApplied | RunAdvanced | TrainedExamples | OfferBase | Probe
-    | Welcome | SendValues | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
+    | Welcome | SendValues | SendProbes | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying
 )  # fmt: skip

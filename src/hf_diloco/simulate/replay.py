@@ -38,7 +38,6 @@ _POLL_SECONDS = 0.5
 _CLOSE_DRAIN_SECONDS = 5.0
 _ROUNDING_DEVIATION = 1e-4  # of an update's norm; another batch or learning rate changes it by far more
 _UNLIMITED = 1 << 40  # steps
-_NO_ROUND = ms.RoundId(0, 0)
 _RESET = -1  # stands for all fragments in `_Learner.requested`
 _SCHEDULE = -2  # stands for a schedule there
 
@@ -346,7 +345,9 @@ class Replay:
             if not learner.requested:
                 learner.requested.add(_RESET)
                 reason = "the recorded learner was reset here"
-                self._send(learner, ms.UpdateRefused(round=_NO_ROUND, fragment_index=0, reason=reason, start_over=True))
+                self._send(
+                    learner, ms.UpdateRefused(round=ms.NO_ROUND, fragment_index=0, reason=reason, start_over=True)
+                )
         elif next_step == learner.steps:
             for index, operation in waiting:
                 if operation.at_step == learner.steps and index not in learner.requested:

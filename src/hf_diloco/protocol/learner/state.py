@@ -325,6 +325,9 @@ class LearnerState:
                 return self._fragment(message.fragment_index).ask_for(message, self.counters.steps, now)
             case ms.RoundClosed():
                 self._fragment(message.fragment_index).close(message.round, is_missed=message.is_missed)
+            case ms.SendProbes():  # its updates are not wanted for now, so they are not overdue
+                for fragment in self.fragments:
+                    fragment.asked_at = None
             case ms.Attached():
                 for index in message.fragment_indices:
                     self._fragment(index).reconnect()

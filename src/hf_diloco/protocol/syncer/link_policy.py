@@ -23,7 +23,7 @@ MAX_LOAD = 0.9  # the part of an interval that transfers may occupy a link for
 _MAX_LOADS = {"bf16": 0.125, "int8": 0.25, "int4": 0.8}  # the same for choosing a finer format
 _MIN_ROUND_TRIPS = 1.5  # per interval; with few fragments, a fragment's upload and download cannot overlap
 _SIMILAR = 1.5  # a link that needs at most this many times the interval of the fastest ones counts as one of them
-_MAX_STRETCH = 8.0  # a learner that needs more times the interval of the fastest ones cannot help
+MAX_STRETCH = 8.0  # a learner that needs more times the interval of the fastest ones cannot help
 _HYSTERESIS = 1.3  # by which a measurement must pass a threshold to undo an earlier choice
 
 
@@ -123,7 +123,7 @@ def plan_links(
     upload_steps = {who: link.upload * relative_size(formats[who]) for who, link in links.items()}
     max_upload_steps = max(upload_steps[who] for who in pace_setters) + config.overlap_steps * config.num_fragments
     current_interval = max(wanted_interval or interval, min_interval)
-    max_interval = _MAX_STRETCH * max(interval, SyncerConfig.sync_every)
+    max_interval = MAX_STRETCH * max(interval, SyncerConfig.sync_every)
     uploads = {}
     for who in links:
         if who in pace_setters or (intervals[who] <= current_interval and upload_steps[who] <= max_upload_steps):
@@ -142,7 +142,7 @@ def _pace_setters(config: SyncerConfig, needs: Mapping[int, float], previous: Li
     reference = ordered[: config.min_quorum][-1]
     second = ordered[:2][-1]
     # The fastest learner waits for the second, because joint merges are better than merges of one learner.
-    max_stretch = _MAX_STRETCH * (_HYSTERESIS if len(previous.pace_setters) > 1 else 1.0)
+    max_stretch = MAX_STRETCH * (_HYSTERESIS if len(previous.pace_setters) > 1 else 1.0)
     if config.is_automatic("sync_every") and second <= max_stretch * max(reference, config.sync_every):
         reference = max(reference, second)
     similar = {who for who, need in needs.items() if need <= _SIMILAR * reference}

@@ -63,7 +63,8 @@ class HeldFragment:
     num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
     num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
     merged_steps: int = 0  # the inner steps up to which its work is merged
-    num_tokens_merged: int = 0  # `WorkShares.num_tokens` when it joined or its last update was merged
+    num_tokens_merged: int = 0  # the part that precedes its unmerged steps
+    num_tokens_asked: int = 0  # the part that preceded the last request
     is_rounded: bool = False  # it may hold only an approximation of `version` or `in_flight`
     digest: str = ""  # of its own parameters, after it has declined an offer
 
@@ -125,6 +126,9 @@ class Member:
     download_seconds_per_byte: float | None = None  # as it last reported
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
+    can_help: bool = True  # its link is fast enough for its work to be worth merging
+    probed_at: float = -math.inf  # if not, the outer step at which that link was last measured
+    discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
     made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
     final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
 
@@ -181,7 +185,7 @@ class Member:
     def may_be_asked(self, fragment_index: int) -> bool:
         """Return whether the learner is reachable and has applied the merge of its last update to this fragment."""
         held = self.fragments[fragment_index]
-        return held.reachable and not held.awaits_merge
+        return self.can_help and held.reachable and not held.awaits_merge
 
     def has_delivered(self, fragment_index: int) -> bool:
         """Return whether the learner has finished and has yet to download the merge of its last step."""
@@ -236,14 +240,14 @@ class Members(dict[int, Member]):
     def refresh(self, now: float) -> None:
         """Recompute ``present`` and ``pace_setter``, which are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
-        training = [member for member in self.present if member.activity not in OUT_OF_WORK] or self.present
+        training = [one for one in self.present if one.can_help and one.activity not in OUT_OF_WORK] or self.present
         first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
         self.working = [member for member in self.values() if self._is_working(member, now)]
 
     def _is_working(self, member: Member, now: float) -> bool:
         """Return whether a learner is training, or was under an earlier syncer and is about to report to this one."""
-        if member.activity is not Activity.ACTIVE or member.instruction not in IN_ROUNDS:
+        if member.activity is not Activity.ACTIVE or member.instruction not in IN_ROUNDS or not member.can_help:
             return False
         if member.connection is Connection.ABSENT:
             return not member.incarnation and now < member.absent_since + self._config.link_timeout_seconds

@@ -11,7 +11,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import Ask, Formats, KeptCopies, RoundClosed, RoundId, Send, Shares, Update, Version
+from hf_diloco.protocol.messages import (
+    NO_ROUND,
+    Ask,
+    Formats,
+    KeptCopies,
+    RoundClosed,
+    RoundId,
+    Send,
+    Shares,
+    Update,
+    Version,
+)
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
@@ -23,7 +34,6 @@ from hf_diloco.protocol.syncer.requests import Requests
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
 
-_NO_ROUND = RoundId(0, 0)
 _TOLERATED_SLOWDOWN = 3.0  # even the earliest merges wait for a learner whose steps take this many times as long
 
 
@@ -123,7 +133,7 @@ class OpenRounds(dict[int, OpenRound]):
         self._shares = shares
         self._traffic = traffic
         self._downloads = downloads
-        self._requests = Requests(config, traffic)
+        self._requests = Requests(config, traffic, shares)
         self._next: dict[int, OpenRound] = {}  # by fragment, the rounds that hold late updates and are not due yet
         self._num_rounds = 0
 
@@ -158,7 +168,7 @@ class OpenRounds(dict[int, OpenRound]):
             # A learner needs one step to answer a request, and another to apply the merge.
             max_steps = max(due.interval / 2, _TOLERATED_SLOWDOWN) if is_early else math.inf
             round = replace(
-                self._next.get(fragment_index) or OpenRound(_NO_ROUND, fragment_index),
+                self._next.get(fragment_index) or OpenRound(NO_ROUND, fragment_index),
                 outer_step=max(outer_step, current[fragment_index].outer_step + 1),
                 opened_at=now,
                 final=final,
@@ -235,6 +245,8 @@ class OpenRounds(dict[int, OpenRound]):
         self, member: Member, due: DueFragments, current: Sequence[Version], outer_step: int, now: float
     ) -> list[Send]:
         """Request an update from a learner that the rounds do not wait for, if its link is free."""
+        if not member.can_help:
+            return self._requests.set_aside(member, outer_step)
         if self._traffic.is_awaited(member) or member.upload_meter.is_probing or not self._traffic.is_free(member, now):
             return []
         num_in_rounds = sum(member.learner_id in round.updates for round in (*self.values(), *self._next.values()))
@@ -316,7 +328,8 @@ class OpenRounds(dict[int, OpenRound]):
 
     def _expected(self, round: OpenRound, quorum: int, now: float) -> set[int]:
         """Return the learners that this round waits for."""
-        present, index = self._members.present, round.fragment_index
+        present = [member for member in self._members.present if member.can_help]
+        index = round.fragment_index
         if round.final:
             return {one.learner_id for one in present if not one.has_delivered(index)} | self._members.may_return(now)
         if 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon

@@ -7,11 +7,12 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import Ask, Send
+from hf_diloco.protocol.messages import NO_ROUND, Ask, Message, Send, SendProbes, UpdateRefused
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
-from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
+from hf_diloco.protocol.syncer.link_policy import MAX_STRETCH, accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.protocol.syncer.members import Member, Request
+from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
 
 _ANSWER_STEPS = 2  # until a learner has certainly read a fragment: the request may just miss the end of a step
@@ -21,7 +22,8 @@ _MAX_WAIT = 0.25  # of an interval, for which an update that was requested ahead
 class Requests:
     """Builds ``Ask`` messages, and keeps ``Member.requests`` up to date."""
 
-    def __init__(self, config: SyncerConfig, traffic: Traffic) -> None:
+    def __init__(self, config: SyncerConfig, traffic: Traffic, shares: WorkShares) -> None:
+        self._shares = shares
         self._config = config
         self._traffic = traffic
 
@@ -32,6 +34,7 @@ class Requests:
             request = Request(ask.round, now, member.steps, self._traffic.upload_seconds(member), is_late)
             member.requests[ask.fragment_index] = request
             member.fragments[ask.fragment_index].record_ask(ask.round, now)
+            member.fragments[ask.fragment_index].num_tokens_asked = self._shares.num_tokens[ask.fragment_index]
             plan = self._traffic.upload_plan(member)
             wire_format = "" if plan.wire_format == self._config.wire_format else plan.wire_format
             interval = max(plan.interval, self._traffic.min_interval)
@@ -55,6 +58,20 @@ class Requests:
             return True
         del member.requests[fragment_index]
         return False
+
+    def set_aside(self, member: Member, outer_step: int) -> list[Send]:
+        """Measure the link of a learner that cannot help again, and have it discard any work that it waits with."""
+        messages: list[Message] = []
+        is_due = outer_step >= member.probed_at + MAX_STRETCH * self._traffic.plan.interval
+        if is_due and member.upload_meter.expect_probes():
+            member.probed_at = outer_step
+            messages.append(SendProbes())
+        if member.to_merge and member.steps > member.discarded_steps:
+            member.discarded_steps = member.steps
+            reason = "this learner's link is too slow to help"
+            messages.append(UpdateRefused(round=NO_ROUND, fragment_index=0, reason=reason, start_over=True))
+        member.to_merge.clear()
+        return [Send((member.learner_id,), message) for message in messages]
 
     def choose_ahead(self, member: Member, askable: Collection[int], due: DueFragments, outer_step: int) -> int | None:
         """Choose a fragment whose update, if it is requested now, arrives just before the fragment's next round.

@@ -391,6 +391,9 @@ class Rounds:
             member.to_merge.discard(update.fragment_index)
         if update.steps == 0 or update.tokens == 0:
             return
+        if not member.can_help or 0 < update.at_step <= member.discarded_steps:
+            self._reject(learner_id, update, "arrived too late: the link is too slow to help")
+            return
         stale = update.anchor != self.current[update.fragment_index]
         if self.config.on_arrival == "overwrite" and stale and update.anchor != self._previous[update.fragment_index]:
             self._reject(learner_id, update, "is based on outdated parameters")
@@ -490,13 +493,14 @@ class Rounds:
         self.current[fragment_index] = Version(self.incarnation, round.outer_step)
         self._to_publish.add(fragment_index)
         self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
-        self._shares.num_tokens[fragment_index] += sum(update.tokens for update in round.updates.values())
+        num_tokens = sum(update.tokens for update in round.updates.values())
+        self._shares.num_tokens[fragment_index] += num_tokens
         for learner_id, update in round.updates.items():
             held = self.members[learner_id].fragments[fragment_index]
             held.merged_update = update.update_id
             held.merged_version = self.current[fragment_index]
             held.merged_steps = update.at_step
-            held.num_tokens_merged = self._shares.num_tokens[fragment_index]
+            held.num_tokens_merged = held.num_tokens_asked + num_tokens  # it trained on while a late one travelled
         if round.final and round.num_late:  # a late update lacks its learner's last steps
             self._due[fragment_index] = round.outer_step
         self._pace.round_seconds.add(now - round.opened_at)

@@ -61,9 +61,12 @@ class Traffic:
 
     def refresh(self, outer_step: int, wanted_interval: float) -> None:
         """Plan again if the links have changed. ``wanted_interval`` is the merge interval on unlimited links."""
-        working = [
-            member for member in self._members.present if member.activity not in OUT_OF_WORK
-        ] or self._members.present
+        if self._members.suspended_until is not None:
+            return  # the slowest learner is the last to leave, which must not make it the one that sets the pace
+        helping = [member for member in self._members.present if member.can_help]
+        if len(helping) < self._config.min_quorum:
+            helping = self._members.present
+        working = [member for member in helping if member.activity not in OUT_OF_WORK] or helping
         present = [member.learner_id for member in working]
         if self._refreshed_for == (outer_step, present):
             return
@@ -77,6 +80,8 @@ class Traffic:
             self._links = links
             self._planned_for = links, wanted_interval, idle
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle)
+        for member in measured:
+            member.can_help = self.upload_plan(member).needed_speedup is None
         if self._config.is_automatic("sync_every"):
             self.min_interval = self.plan.min_interval
         self._interval = max(wanted_interval, self.plan.min_interval)
@@ -106,12 +111,8 @@ class Traffic:
     def is_awaited(self, member: Member) -> bool:
         """Return whether a learner is asked when a round opens, as opposed to ahead of time."""
         if member.connection is Connection.LEAVING or not self._members.working:
-            return True
+            return member.can_help
         return not member.upload_meter.is_probing and self.upload_plan(member).is_awaited
-
-    def can_help(self, member: Member) -> bool:
-        """Return whether a learner's link is fast enough for its work to be worth the data that it takes."""
-        return self.upload_plan(member).needed_speedup is None
 
     def delivery_steps(self, member: Member) -> float:
         """Return how many steps a learner's link needs to deliver an update of every fragment."""
