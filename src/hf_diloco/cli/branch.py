@@ -10,6 +10,7 @@ import typer
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_length import Unit
 
 
 def branch(
@@ -30,12 +31,16 @@ def branch(
         raise ConfigError(f"{parent.path} is not a run directory: it has no event tape ({parent.tape.name}).")
 
     from hf_diloco.syncer.history.branching import create_branch  # loads torch, which takes seconds
+    from hf_diloco.syncer.status.accounting import Account
 
     saved = create_branch(parent, new_run_dir, at)
     where = f"--run-dir {shlex.quote(str(new_run_dir))}"
-    is_by_steps = saved.run_spec.num_epochs is None
-    length = "--total-steps STEPS" if is_by_steps else "--epochs EPOCHS"
+    unit = saved.run_spec.length.unit
+    length = f"{unit.value} {unit.name}"
     typer.echo(f"Created {new_run_dir} from step {at:,} of {run_dir}. Give its learners their own output directory.")
+    if unit is Unit.TOKENS:
+        num_merged = sum(Account(**stored).tokens_merged for stored in saved.facts.accounts)
+        typer.echo(f"It has trained {num_merged} tokens. Add those that it should train from here to get TOKENS.")
     typer.echo(f"To train it on this machine: hf-diloco launch --resume {where} {length} --num-learners N SCRIPT")
-    if is_by_steps:
+    if unit is not Unit.EPOCHS:
         typer.echo(f"To start only its syncer: hf-diloco syncer --listen HOST:PORT {where} {length}")

@@ -18,6 +18,7 @@ from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.protocol.syncer.flow import min_num_fragments
 from hf_diloco.storage import events
+from hf_diloco.storage.run_length import RunLength, Unit
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 
@@ -35,6 +36,7 @@ class RunSpec:
     hello: Hello  # from the first learner; steps_from_epochs is set only if total_steps was derived from it
     learner_id: int
     training_key: str = ""  # the run key at the time when `hello.training` was set
+    estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
 
     rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")
 
@@ -67,6 +69,7 @@ class RunSpec:
             "hello": to_wire(self.hello),
             "learner_id": self.learner_id,
             "training_key": self.training_key,
+            "estimated_steps": self.estimated_steps,
         }
 
     @classmethod
@@ -76,7 +79,8 @@ class RunSpec:
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
-        return cls(config, layout, hello, int(values["learner_id"]), values.get("training_key", ""))
+        optional = {name: values[name] for name in ("training_key", "estimated_steps") if name in values}
+        return cls(config, layout, hello, int(values["learner_id"]), **optional)
 
     @property
     def num_epochs(self) -> float | None:
@@ -84,15 +88,34 @@ class RunSpec:
         return self.hello.data.num_epochs if self.hello.data and self.hello.steps_from_epochs else None
 
     @property
-    def is_by_steps(self) -> bool:
-        """Whether ``total_steps`` is the length of the run. In a run by epochs or tokens, it is an estimate."""
-        return self.num_epochs is None and self.config.total_tokens is None
+    def length(self) -> RunLength:
+        """The number of tokens, epochs or steps that the run trains."""
+        if self.config.total_tokens:
+            return RunLength(Unit.TOKENS, self.config.total_tokens)
+        return RunLength(Unit.EPOCHS, self.num_epochs) if self.num_epochs else RunLength(Unit.STEPS, self.last_step)
 
     @property
-    def length(self) -> float:
-        """The number of tokens, epochs or steps that the run trains."""
+    def last_step(self) -> int:
+        """The global step at which the run ends. In a run by epochs or tokens, it is an estimate."""
         assert self.config.total_steps is not None
-        return self.config.total_tokens or self.num_epochs or self.config.total_steps
+        return self.estimated_steps or self.config.total_steps
+
+    def with_length(self, amount: float, *, is_explicit: bool = False) -> RunSpec:
+        """Return this run with another length in the same unit. Explicit steps override the learners' own epochs."""
+        unit, previous = self.length
+        resized = dataclasses.replace(self)
+        if unit is Unit.STEPS:
+            from_epochs = self.hello.steps_from_epochs and not is_explicit
+            resized.hello = dataclasses.replace(self.hello, total_steps=int(amount), steps_from_epochs=from_epochs)
+            resized.config = dataclasses.replace(self.config, total_steps=int(amount))
+        elif unit is Unit.TOKENS:
+            resized.config = dataclasses.replace(self.config, total_tokens=int(amount))
+            resized.estimated_steps = math.ceil(self.last_step * max(amount / previous, 1))
+        else:
+            assert self.hello.data is not None
+            resized.hello = dataclasses.replace(self.hello, data=self.hello.data._replace(num_epochs=amount))
+            resized.estimated_steps = math.ceil(self.last_step * amount / previous)
+        return resized
 
     @property
     def schedule_steps(self) -> int:
@@ -116,7 +139,7 @@ class RunSpec:
         return events.Layout(
             fingerprint=self.layout.fingerprint,
             num_fragments=self.layout.num_fragments,
-            total_steps=self.config.total_steps,
+            total_steps=self.last_step,
             num_shards=self.config.num_shards,
             num_parameters=self.layout.num_parameters,
             shapes=None if is_simulated else dict(self.layout.shapes),

@@ -100,10 +100,9 @@ class Saver:
 
     def _has_passed_save_every(self) -> bool:
         every = self._run_spec.config.save_every
-        total_steps = self._run_spec.config.total_steps
-        if every is None or total_steps is None:
+        if every is None:
             return False
-        step = min(max(version.outer_step for version in self._state.versions), total_steps)
+        step = min(max(version.outer_step for version in self._state.versions), self._run_spec.last_step)
         return step // every > self._last_step // every
 
     def begin(

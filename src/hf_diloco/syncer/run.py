@@ -155,9 +155,8 @@ class RunCoordinator:
 
     @property
     def outer_step(self) -> int:
-        """The current global step, capped at ``total_steps``."""
-        assert self.run_spec.config.total_steps is not None
-        return min(self.rounds.outer_step, self.run_spec.config.total_steps)
+        """The current global step, capped at the run's last step."""
+        return min(self.rounds.outer_step, self.run_spec.last_step)
 
     @property
     def has_lost_first_learner(self) -> bool:
@@ -229,7 +228,7 @@ class RunCoordinator:
             to_welcome += [one.learner_id for one in self.rounds.members.connected() if one.learner_id != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
-        run_key = self.ancestry.run_key(self.run_spec.length)
+        run_key = self.ancestry.run_key(self.run_spec.length.amount)
         welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
@@ -545,11 +544,10 @@ class RunCoordinator:
 
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead
-        assert self.run_spec.config.total_steps is not None
         gone = {who for who, member in self.rounds.members.items() if member.connection is Connection.LEFT}
         return Facts(
             incarnation=self.rounds.incarnation,
-            outer_step=min(newest, self.run_spec.config.total_steps),
+            outer_step=min(newest, self.run_spec.last_step),
             started=self.rounds.started,
             known_learners=sorted(self.rounds.members.keys() - gone),
             accounts=[account.save() for account in self.ledger.accounts.values()],

@@ -251,6 +251,7 @@ class Syncer:
             self._run.run_spec.config,
             ledger.accounts.values(),
             outer_step=self._run.outer_step,
+            last_step=self._run.run_spec.last_step,
             num_merges=ledger.num_merges,
             num_participants=ledger.num_participants,
             coverage=self._run.data.coverage(),
@@ -419,13 +420,13 @@ class Syncer:
         """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
         saved = self._resumption.saved
         assert saved is not None
-        if run_spec := longer_spec(saved, hello, self.config.total_steps, self.config.total_tokens):
+        if run_spec := longer_spec(saved, hello, self.config):
             self._resumption.extend(run_spec, self._tape)
-            logger.info("[syncer] Extended the run to %s.", _length(run_spec))
+            logger.info("[syncer] Extended the run to %s.", run_spec.length)
         else:
             self._tape.warn(
                 f"The run in {self._directory.path} has ended; its global model is in {self._directory.model}. To "
-                f"train more than its {_length(saved.run_spec)}, raise the script's length, --epochs, --total-steps "
+                f"train more than its {saved.run_spec.length}, raise the script's length, --epochs, --total-steps "
                 "or --total-tokens."
             )
         self._final_status = None
@@ -470,11 +471,3 @@ class Syncer:
             write_status(self._directory.status, self.status())
         except OSError as error:
             logger.warning("[syncer] %s cannot be written: %s", self._directory.status, error)
-
-
-def _length(run_spec: RunSpec) -> str:
-    if run_spec.config.total_tokens:
-        return f"{run_spec.config.total_tokens:,} tokens"
-    if run_spec.num_epochs is None:
-        return f"{run_spec.config.total_steps:,} steps"
-    return f"{run_spec.num_epochs:g} epoch{'s' * (run_spec.num_epochs != 1)}"

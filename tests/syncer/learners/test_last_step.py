@@ -18,4 +18,4 @@ def test_run_does_not_end_before_its_latest_checkpoint(checkpoint_step, last_ste
     rounds.outer_step = 31
     ledger = SimpleNamespace(accounts={}, tokens_merged=104)
     SharedProgress(run_spec, rounds, ledger, None, None, None).end(checkpoint_step)
-    assert run_spec.config.total_steps == last_step
+    assert run_spec.estimated_steps == last_step

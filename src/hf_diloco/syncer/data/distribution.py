@@ -224,7 +224,7 @@ class Distribution:
         global step advances at the speed of a slower learner.
         """
         if self._run_spec.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
-            self._run_spec.config = replace(self._run_spec.config, total_steps=max(global_step, 1))
+            self._run_spec.estimated_steps = max(global_step, 1)
 
     def warn_if_unread(self) -> None:
         """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""
@@ -333,7 +333,7 @@ class Distribution:
         Some frameworks, such as Axolotl, do this conversion, which makes N learners train N times as many epochs.
         """
         steps = self._run_spec.hello.total_steps
-        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.length:
+        if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.length.amount:
             return None
         if not steps or not spec.epoch_size:
             return None
@@ -359,9 +359,7 @@ class Distribution:
     def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
         """Estimate ``total_steps`` of an epoch-based run from the learners that are currently training."""
         step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
-        total_steps = max(step + self._ledger.steps_left(rounds.members), 1)
-        if total_steps != self._run_spec.config.total_steps:
-            self._run_spec.config = replace(self._run_spec.config, total_steps=total_steps)
+        self._run_spec.estimated_steps = max(step + self._ledger.steps_left(rounds.members), 1)
 
     def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
         """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""

@@ -17,12 +17,14 @@ def run_facts(
     accounts: Iterable[Account],
     *,
     outer_step: int,
+    last_step: int | None = None,
     num_merges: int,
     num_participants: int,
     coverage: Sequence[Coverage] = (),
 ) -> dict[str, str]:
     """Return the training details for the model card. ``num_participants`` is the total over all merges."""
     accounts = list(accounts)
+    last_step = last_step or config.total_steps
     merged = sum(item.tokens_merged for item in accounts)
     trained = sum(item.tokens_trained for item in accounts)
     lost = sum(item.tokens_lost for item in accounts)
@@ -32,7 +34,7 @@ def run_facts(
     early = " (more often early in the run)" if config.merges_early else ""
     return {
         "learners": f"{sum(item.num_learners for item in accounts)}",
-        "outer steps": f"{outer_step:,} of {config.total_steps:,}" if config.total_steps else f"{outer_step:,}",
+        "outer steps": f"{outer_step:,} of {last_step:,}" if last_step else f"{outer_step:,}",
         "tokens merged": f"{merged:,} of {trained:,} trained" + (f"; {lost:,} lost before merging" if lost else ""),
         **{f"dataset {number}" if len(coverage) > 1 else "data": str(one) for number, one in enumerate(coverage, 1)},
         "merges": f"{num_merges:,}{mean}",

@@ -94,6 +94,7 @@ def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
         saved.run_spec.config,
         [Account(**values) for values in saved.facts.accounts],
         outer_step=saved.facts.outer_step,
+        last_step=saved.run_spec.last_step,
         num_merges=saved.facts.num_merges,
         num_participants=saved.facts.num_participants,
         coverage=saved.facts.coverage,

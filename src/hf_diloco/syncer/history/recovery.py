@@ -77,8 +77,7 @@ def recover(
         )
         for index, version in enumerate(saved.versions)
     ]
-    assert saved.run_spec.config.total_steps is not None
-    step = min(max(version.outer_step for version in state.versions), saved.run_spec.config.total_steps)
+    step = min(max(version.outer_step for version in state.versions), saved.run_spec.last_step)
     tokens = sum(update.tokens for merge in lost for update in merge.participants) / state.layout.num_fragments
     lost_until = max([history.lost_until, *(merge.version.outer_step for merge in lost)])
     tape.record(

@@ -22,7 +22,7 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history import continuation
-from hf_diloco.syncer.history.extension import check_unit, with_epochs, with_steps, with_tokens
+from hf_diloco.syncer.history.extension import check_unit
 from hf_diloco.syncer.status.accounting import Ledger
 
 
@@ -144,24 +144,24 @@ class Resumption:
             return self._resize_tokens(saved)
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
         # An unchanged value can be outdated, because learners may have extended the run.
-        if steps not in (None, run_spec.config.total_steps) and (
+        if steps not in (None, run_spec.last_step) and (
             steps != self._stored_steps() or (steps > reached and not run_spec.hello.steps_from_epochs)
         ):
             if steps <= reached:
                 raise ConfigError(f"--total-steps {steps} is too low: the run has reached step {reached:,}.")
-            return with_steps(run_spec, steps, is_explicit=True)
+            return run_spec.with_length(steps, is_explicit=True)
         epochs = math.nan
         with contextlib.suppress(OSError, ValueError):
             epochs = self._epochs or float(self._directory.epochs.read_bytes())
         if run_spec.num_epochs not in (None, epochs) and math.isfinite(epochs):
-            if ((resized := with_epochs(run_spec, epochs)).config.total_steps or 0) > reached:
+            if (resized := run_spec.with_length(epochs)).last_step > reached:
                 return resized
             self.warnings.append(f"The run is beyond --epochs {epochs:g}, so it keeps its {run_spec.num_epochs:g}.")
         return None
 
     def _resize_tokens(self, saved: SavedRun) -> RunSpec | None:
         total_tokens = self._config.total_tokens
-        if total_tokens is None or total_tokens == saved.run_spec.length:
+        if total_tokens is None or total_tokens == saved.run_spec.length.amount:
             return None
         ledger = Ledger(saved.run_spec.layout.num_fragments)
         ledger.restore(saved.facts, self.history, self.history.merges)
@@ -169,14 +169,12 @@ class Resumption:
             raise ConfigError(
                 f"--total-tokens {total_tokens} is too low: the run has {ledger.tokens_merged:,} already."
             )
-        return with_tokens(saved.run_spec, total_tokens)
+        return saved.run_spec.with_length(total_tokens)
 
     def extend(self, run_spec: RunSpec, tape: Tape) -> None:
         """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""
         assert self.saved is not None
-        tape.record(
-            events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs), durable=True
-        )
+        tape.record(events.Extended(total_steps=run_spec.last_step, num_epochs=run_spec.num_epochs), durable=True)
         if run_spec.num_epochs is not None and self._directory.epochs.exists():  # a resume would return to its value
             write_whole(self._directory.epochs, str(run_spec.num_epochs))
         self.saved = self._base = continuation.extended(self._directory, self.saved, run_spec)
@@ -190,7 +188,7 @@ class Resumption:
             self._commit(tape)
         run_spec = self._resized or saved.run_spec
         if self._resized is not None:
-            tape.record(events.Extended(total_steps=run_spec.config.total_steps, num_epochs=run_spec.num_epochs))
+            tape.record(events.Extended(total_steps=run_spec.last_step, num_epochs=run_spec.num_epochs))
             saved = saved.with_spec(run_spec)
         config = copy_settings(run_spec.config, self._config, set(MAY_CHANGE) - {"total_steps", "total_tokens"})
         return dataclasses.replace(saved, run_spec=dataclasses.replace(run_spec, config=config))

@@ -20,6 +20,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
+from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 
@@ -126,7 +127,7 @@ def change_warning(learner_id: int, difference: Difference) -> str:
 
 def stretch_of(run_spec: RunSpec, hello: Hello) -> float:
     """Return the steps of a learner's scheduler per global step, so that it ends with the schedule of the run."""
-    if not run_spec.is_by_steps or not hello.total_steps:
+    if run_spec.length.unit is not Unit.STEPS or not hello.total_steps:
         return 1.0
     return hello.total_steps / run_spec.schedule_steps
 
@@ -149,7 +150,7 @@ def epochs_mismatch(num_epochs: float, hello: Hello) -> str | None:
 
 def _steps_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
     own, shared = hello.total_steps, run_spec.config.total_steps
-    if not run_spec.is_by_steps or own is None or shared is None or own == shared:
+    if run_spec.length.unit is not Unit.STEPS or own is None or shared is None or own == shared:
         return None
     remedy = f"Set max_steps={shared} in its training arguments (--max_steps)"
     if not hello.steps_from_epochs:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import replace
 
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
@@ -16,6 +15,7 @@ from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
+from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
@@ -49,8 +49,8 @@ class SharedProgress:
         """Return the share of the run that is done, from 0 to 1."""
         if self._run_spec.num_epochs is not None:
             return self._data.progress
-        if self._run_spec.is_by_steps:
-            return min(self._rounds.outer_step / self._run_spec.length, 1.0)
+        if self._run_spec.length.unit is Unit.STEPS:
+            return min(self._rounds.outer_step / self._run_spec.last_step, 1.0)
         return self._share_of_tokens(now)
 
     def _share_of_tokens(self, now: float) -> float:
@@ -63,8 +63,8 @@ class SharedProgress:
 
     def completion(self, member: Member, now: float) -> float:
         """Return the share of the run that is complete, now that a learner has finished."""
-        if self._run_spec.is_by_steps:  # with a quorum above 1, the global step follows a slower learner
-            return max(self.share(now), member.global_step / self._run_spec.length)
+        if self._run_spec.length.unit is Unit.STEPS:  # with a quorum above 1, the global step follows a slower learner
+            return max(self.share(now), member.global_step / self._run_spec.last_step)
         if self._run_spec.num_epochs is not None and self._data.is_complete(self._rounds, now):
             return 1.0
         return self.share(now)
@@ -149,9 +149,7 @@ class SharedProgress:
             self._set_steps_left(-1 if checkpoint_step < self._rounds.outer_step else 0)
 
     def _set_steps_left(self, num_steps: int) -> None:
-        total_steps = max(self._rounds.outer_step + num_steps, 1)
-        if total_steps != self._run_spec.config.total_steps:
-            self._run_spec.config = replace(self._run_spec.config, total_steps=total_steps)
+        self._run_spec.estimated_steps = max(self._rounds.outer_step + num_steps, 1)
 
     def _warn_of_early_end(self, member: Member, now: float) -> None:
         if member.activity not in FINISHED or member.learner_id in self._ended_early:

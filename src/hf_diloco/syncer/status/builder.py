@@ -99,7 +99,7 @@ def _from_checkpoint(saved: SavedRun, history: History, now: float) -> Status:
     status = ledger.status({}, now)
     status.tokens_planned = ledger.tokens_planned(saved.run_spec)
     status.tokens_undone = history.ancestry.tokens_undone
-    status.total_steps = saved.run_spec.config.total_steps
+    status.total_steps = saved.run_spec.last_step
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     if history.final:
         step = max(step, saved.facts.global_step)
@@ -110,12 +110,11 @@ def _from_checkpoint(saved: SavedRun, history: History, now: float) -> Status:
 
 def _while_running(run: RunCoordinator, now: float) -> Status:
     config = run.run_spec.config
-    assert config.total_steps is not None
     status = run.ledger.status(_states_and_notes(run, now), now)
     status.state = _state_name(run)
     status.outer_step = run.outer_step
     status.progress = run.progress.share(now)
-    status.total_steps = config.total_steps
+    status.total_steps = run.run_spec.last_step
     progress_per_second = run.ledger.rate("progress", status.progress, now)
     if progress_per_second is not None and progress_per_second > 0:
         status.ends_in_seconds = (1 - status.progress) / progress_per_second

@@ -1,0 +1,25 @@
+"""The length of a run."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+
+class Unit(Enum):
+    """A unit of length. Its value is the option that sets a length in it."""
+
+    EPOCHS = "--epochs"  # of distributed data; epochs that each learner counts by itself are converted to steps
+    STEPS = "--total-steps"
+    TOKENS = "--total-tokens"
+
+
+class RunLength(NamedTuple):
+    """How much a run trains. The amount can change when the run resumes, but the unit cannot."""
+
+    unit: Unit
+    amount: float
+
+    def __str__(self) -> str:
+        name = self.unit.name.lower()
+        return f"{self.amount:,.15g} {name.removesuffix('s') if self.amount == 1 else name}"
