@@ -408,7 +408,7 @@ class Learner:
         self.request()
         while queue:
             if batch := next(self.reader.batches(), None):
-                self.schedule.append(allotment.schedule_step)
+                self.schedule.append(self.spec.steps_until(allotment.progress) if self.spec.num_epochs else 0)
                 return batch
         return None
 

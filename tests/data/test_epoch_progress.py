@@ -1,6 +1,7 @@
 """Tests for the learning rate schedule of a run by epochs when datasets come and go, or work is lost."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,12 +30,18 @@ def test_schedule_is_continuous_when_a_site_joins_and_leaves():
 def test_schedule_goes_back_only_after_a_large_loss(step, is_old_tape, expected):
     spec = DataSpec("data", "random", 6400, 8, num_epochs=1)
     feed = SimpleNamespace(
-        spec=spec, source=SimpleNamespace(spec=spec), progress=0, schedule_step=760, rewinds_schedule=not is_old_tape
+        spec=spec,
+        source=SimpleNamespace(spec=spec),
+        progress=0,
+        schedule_step=lambda: 760,
+        rewinds_schedule=not is_old_tape,
     )
+    feed.record_schedule_step = Mock()
     progress = RunProgress(feed, is_at_start=False)
-    feed.schedule_step = step
+    feed.schedule_step = lambda: step
     progress.update()
     assert progress.schedule_step == expected
+    feed.record_schedule_step.assert_called_with(expected)
 
 
 def test_discarded_steps_stop_counting_without_a_later_merge():

@@ -129,7 +129,7 @@ class ScriptedLearner:
     def drain(self, reason, seconds):
         return True
 
-    def leave(self, reason, *, drain_seconds, permanently, preempted, evaluate=None):
+    def leave(self, reason, *, drain_seconds, permanently, preempted, evaluate=None, is_early_stop=False):
         self.calls.append(f"leave: {reason}" if permanently else f"away: {reason}")
 
     def close(self):

@@ -15,7 +15,8 @@ from transformers import TrainerCallback
 
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.learner.rank import Rank
-from hf_diloco.protocol.messages import RunAdvanced
+from hf_diloco.protocol.messages import SetSchedule
+from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
 
@@ -50,7 +51,8 @@ def test_first_step_after_an_evaluation_has_the_rate_of_the_run(run):
             positions.append(trainer.lr_scheduler.last_epoch)
 
         def on_evaluate(self, args, state, control, **kwargs):
-            adapter(trainer).member.learner._exchange.progress.handle(RunAdvanced(outer_step=28, progress=0.9), 0.0)
+            message = SetSchedule(schedule=Schedule(min_global_step=28), at_step=2)
+            adapter(trainer).member.learner._exchange.progress.handle(message, 0.0)
 
     trainer.add_callback(LongEvaluation())
     run.train(trainer)

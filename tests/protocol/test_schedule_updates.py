@@ -3,7 +3,7 @@
 import pytest
 
 from hf_diloco import SyncerConfig
-from hf_diloco.protocol.messages import Hello, ScheduleApplied
+from hf_diloco.protocol.messages import Goodbye, Hello, ScheduleApplied
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.ending import Ending, RunPhase
 from hf_diloco.protocol.syncer.member_states import Event
@@ -30,13 +30,17 @@ def start(**settings):
     config = SyncerConfig(**settings)
     members = Members(config)
     schedules = Schedules(config, members)
-    assert schedules.join(0, HELLO, Schedule(), 0.0, 0.0) is None
+    assert schedules.join(0, HELLO, Schedule(), Schedule()) is None
     return members, schedules
 
 
+def at(progress):
+    return Schedule(progress=progress, progress_per_step=0.02 if progress else 0.0)
+
+
 def apply(schedules, progress=0.0):
-    message = schedules.review(0, progress, 0.0)
-    assert schedules.review(0, progress, 0.0) is None, "one is in flight"
+    message = schedules.review(0, at(progress), 0.0)
+    assert schedules.review(0, at(progress), 0.0) is None, "one is in flight"
     schedules.acknowledge(0, ScheduleApplied(schedule=message.schedule, at_step=message.at_step))
     return message.schedule
 
@@ -62,7 +66,7 @@ def test_only_the_default_rule_clips_the_working_learners_together(settings, exp
 def test_given_number_of_learners_fixes_the_weight_decay(expected_learners):
     members, schedules = start(expected_learners=expected_learners, merge="rda")
     add_learners(members, 1, 1, 1, 1)
-    assert schedules.review(0, 0.0, 0.0) is None
+    assert schedules.review(0, at(0.0), 0.0) is None
 
 
 def test_progress_is_sent_only_if_the_learner_would_mispredict_it():
@@ -70,7 +74,7 @@ def test_progress_is_sent_only_if_the_learner_would_mispredict_it():
     add_learners(members, 1, 1)
     assert apply(schedules, 0.02).progress_per_step == 0.02
     members[0].steps, members[0].tokens = 20, 200
-    assert schedules.review(0, 0.4, 0.0) is None
+    assert schedules.review(0, at(0.4), 0.0) is None
     assert apply(schedules, 0.3).progress == 0.3, "work was lost"
 
 
@@ -78,7 +82,7 @@ def test_progress_is_announced_to_a_learner_that_pauses():
     members, schedules = start()
     add_learners(members, 1, 1)
     assert schedules.take_paused(0.1, 1.5) == []
-    assert schedules.take_paused(0.2, 3.0) == [0]
+    assert schedules.take_paused(0.2, 3.0) == [members[0], members[1]]
     assert schedules.take_paused(0.2001, 4.0) == []
 
 
@@ -93,3 +97,27 @@ def test_incomplete_run_waits_for_a_learner_that_restarts(share, ends_at):
     assert not ending.stop_stragglers(0.0)
     assert not ending.begins_to_drain(ends_at - 2)
     assert ending.begins_to_drain(ends_at)
+
+
+@pytest.mark.parametrize(
+    ("goodbye", "absent_since", "ends_at"),
+    [
+        ({"is_early_stop": True}, 95, 105),
+        ({}, 95, 3695),
+        ({"is_early_stop": True}, 101, None),  # it had continued, and is expected to restart
+        ({"is_eviction": True}, 95, None),
+    ],
+)
+def test_wait_for_an_absent_learner_depends_on_why_the_other_has_left(goodbye, absent_since, ends_at):
+    members, _ = start()
+    add_learners(members, 1, 1)
+    members[0].transition(Event.LEAVES)
+    members[1].transition(Event.DISCONNECTS)
+    members[1].absent_since = absent_since
+    members.refresh(101.0)
+    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING)
+    ending.record_goodbye(Goodbye(reason="", **goodbye), 100.0)
+    assert not ending.begins_to_drain(ends_at - 1 if ends_at else 1e9)
+    if ends_at:
+        assert ends_at in ending.deadlines() + members.deadlines()
+        assert ending.begins_to_drain(ends_at)

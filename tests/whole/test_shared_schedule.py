@@ -11,7 +11,8 @@ from in_process_world import RestartWorld, World, make_model, parameters, train
 from ranked import RankedLearner
 from simulate import test_replay
 
-from hf_diloco.protocol.messages import RunAdvanced
+from hf_diloco.protocol.messages import SetSchedule
+from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.tape import read_events, read_tape
 
@@ -43,18 +44,20 @@ def test_all_ranks_scale_their_rate_and_stop_at_the_token_budget(tmp_path):
     assert ranked.optimizers[1].param_groups[0]["lr"] == 0.05, "checkpoints keep the script's rate"
 
 
-def announce(world, leader, **position):
-    world.hub.send([0], RunAdvanced(**position))
-    wait_until(lambda: leader._exchange.progress.missed, "the announcement")
+def announce(leader, **position):
+    state = leader._exchange.progress
+    message = SetSchedule(schedule=Schedule(**position), at_step=state.counters.steps)
+    with leader._exchange._changed:
+        state.handle(message, 0.0)
 
 
 def test_all_ranks_catch_up_with_the_run(tmp_path):
-    world, reached = World(tmp_path, total_tokens=8 * 30), []
+    world, reached = World(tmp_path), []
 
     def pause(rank, ranked):
         learner = ranked.learners[rank]
         if rank == 0:
-            announce(world, learner, outer_step=20, progress=0.5)
+            announce(learner, min_global_step=20, progress=0.5)
         reached.append((learner.catch_up(), learner.global_step, learner.schedule.progress, learner.catch_up()))
 
     ranked = RankedLearner(world, 0, at={(rank, 2): partial(pause, rank) for rank in (0, 1)}).start()
@@ -69,12 +72,23 @@ def test_replay_repeats_the_catching_up_after_a_pause(tmp_path):
     world.learner = lambda *_, **__: learner
 
     def pause():
-        announce(world, learner, outer_step=test_replay.STEPS, progress=1.0)
+        announce(learner, min_global_step=test_replay.STEPS)
         learner.catch_up()
 
     train(world, 0, at={5: pause})
     world.join()
     assert world.accounts()[0]["steps"] == 5
+    _, threads = test_replay.replay(read_tape(world.directory.tape))
+    assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
+
+
+def test_replay_repeats_a_clock_that_is_set_back(tmp_path):
+    world = World(tmp_path, num_fragments=1, sync_every=1000)
+    learner = world.learner(0, steps=test_replay.STEPS)
+    world.learner = lambda *_, **__: learner
+    train(world, 0, at={5: partial(announce, learner, steps_set_back=3)})
+    world.join()
+    assert world.accounts()[0]["steps"] == test_replay.STEPS + 3
     _, threads = test_replay.replay(read_tape(world.directory.tape))
     assert torch.equal(parameters(threads.models[0]), parameters(world.models[0]))
 

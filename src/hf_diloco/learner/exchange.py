@@ -198,9 +198,9 @@ class Exchange:
         with self._changed:
             return self.progress.plan(max_operations, time.monotonic(), self._max_copies(has_lag))
 
-    def plan_schedule(self, schedule: Schedule, num_new_steps: int) -> Schedule | None:
+    def plan_schedule(self, num_new_steps: int) -> Schedule | None:
         with self._changed:
-            return self.progress.plan_schedule(schedule, num_new_steps)
+            return self.progress.plan_schedule(num_new_steps)
 
     def record_schedule(self, schedule: Schedule) -> None:
         with self._changed:
@@ -383,8 +383,6 @@ class Exchange:
         with self._changed:
             if isinstance(message, ms.DataLease) and self.data is not None:
                 self.data.cursor.receive(message, time.monotonic())
-            if isinstance(message, ms.RunAdvanced) and self.data is not None:
-                self.data.cursor.advance_to(message.progress)
             action = self.progress.handle(message, arrived_at)
             self._notify()
         if isinstance(action, Arrival):

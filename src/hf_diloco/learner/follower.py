@@ -43,10 +43,13 @@ class Follower(Rank):
         self._ranks.pins_payloads = self._parameters.is_on_accelerator
         control = self._boundary(Plan(tokens=tokens)).control
         self._check(control)
-        return control is not Control.STOP and self._has_steps_left
+        return control is not Control.STOP and self._continues()
 
     def wait_for_data(self) -> bool:
         """Wait until rank 0 receives more data. Return False if training ends first."""
+        return self._follow() is Control.DONE
+
+    def _wait_for_tokens(self) -> bool:
         return self._follow() is Control.DONE
 
     def metrics(self) -> dict[str, float]:
@@ -87,6 +90,7 @@ class Follower(Rank):
         permanently: bool = True,
         preempted: bool = False,
         evaluate: Evaluator | None = None,
+        is_early_stop: bool = False,
     ) -> None:
         """Keep executing the operations planned by rank 0 until it has left the run."""
         self._follow()

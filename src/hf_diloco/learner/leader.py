@@ -50,6 +50,7 @@ logger = logging.getLogger(__name__)
 
 _GOODBYE_SECONDS = 5.0
 _HASTY_GOODBYE_SECONDS = 1.0
+_ASK_EVERY_SECONDS = 1.0
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
@@ -58,7 +59,7 @@ class Leader(Rank):
 
     All methods run in the training thread, and slow work is offloaded to :class:`~hf_diloco.learner.exchange.Exchange`.
     If the connection is lost, training continues and the unmerged progress is kept. Only ``join``, ``wait_for_data``,
-    ``finish``, ``drain`` and ``leave`` block on the network.
+    ``finish``, ``drain``, ``leave`` and the last ``step`` of a run by tokens block on the network.
 
     Args:
         parameters: The parameters of the model being trained.
@@ -258,7 +259,7 @@ class Leader(Rank):
             exchange.check()
         self._show_notices()
         progress.counters.paused_seconds += time.monotonic() - began_at
-        return control is not Control.STOP and self._has_steps_left
+        return control is not Control.STOP and self._continues()
 
     @property
     def _is_over(self) -> bool:
@@ -282,19 +283,42 @@ class Leader(Rank):
         self._flush()
         if self._exchange.progress.has_trained:
             self._exchange.send(self._exchange.progress.report())
-        has_data = self._until(partial(self._waits_for_data, WaitLog(self.learner_id))) is Control.DONE
+        return self._wait_for_work(
+            self.data.poll, "the other learners to finish their data", "the syncer to lease data"
+        )
+
+    def _wait_for_tokens(self) -> bool:
+        progress = self._exchange.progress
+        asked_at = -math.inf
+
+        def has_tokens() -> bool:
+            nonlocal asked_at
+            if self.schedule.has_step_left:
+                return not progress.halts
+            if time.monotonic() >= asked_at + _ASK_EVERY_SECONDS:
+                asked_at = time.monotonic()
+                self._exchange.send(replace(progress.report(), expects_end=True))
+            return False
+
+        self._flush()
+        return self._wait_for_work(has_tokens, "the other learners to report", "the syncer to count the run's tokens")
+
+    def _wait_for_work(self, has_work: Callable[[], bool], awaited: str, awaited_offline: str) -> bool:
+        log = WaitLog(self.learner_id)
+
+        def check() -> Control:
+            self._exchange.check()
+            self._show_notices()
+            is_lost = self._seconds_without_syncer() > self._plugin.lost_timeout_seconds
+            if self._is_over or self.interrupted or is_lost:
+                return Control.ABORT
+            log.waiting_for(awaited if self._exchange.progress.link.is_up else awaited_offline)
+            return Control.DONE if has_work() else Control.CONTINUE
+
+        continues = self._until(check) is Control.DONE
         self._overwrite_check.after_merges()
         self._exchange.begin()  # the wait is not part of the next step's time
-        return has_data
-
-    def _waits_for_data(self, log: WaitLog) -> Control:
-        link = self._exchange.progress.link
-        self._exchange.check()
-        is_lost = self._seconds_without_syncer() > self._plugin.lost_timeout_seconds
-        if self._is_over or self.interrupted or is_lost:
-            return Control.ABORT
-        log.waiting_for("the other learners to finish their data" if link.is_up else "the syncer to lease data")
-        return Control.DONE if self.data.poll() else Control.CONTINUE
+        return continues
 
     def _seconds_without_syncer(self) -> float:
         """Return how long the learner has waited for the syncer. The time in which it kept training does not count."""
@@ -368,17 +392,15 @@ class Leader(Rank):
 
     def _boundary(self, plan: Plan) -> Plan:
         if self._welcome is not None:  # the welcome would replace it with the default
-            plan.schedule = self._exchange.plan_schedule(self.schedule, plan.steps)
+            plan.schedule = self._exchange.plan_schedule(plan.steps)
         agreed = super()._boundary(plan)
         if agreed.schedule is not None:
             self._exchange.record_schedule(agreed.schedule)
         return agreed
 
     def _schedule_after_pause(self) -> Schedule | None:
-        if self._exchange.progress.missed is None:
+        if (schedule := self._exchange.plan_schedule(0)) is None:
             return None
-        schedule = self._exchange.plan_schedule(self.schedule, 0)
-        assert schedule is not None
         schedule = schedule.with_step_left()  # `step` has already told the loop to continue
         self._exchange.record_schedule(schedule)
         return schedule
@@ -517,6 +539,7 @@ class Leader(Rank):
         permanently: bool = True,
         preempted: bool = False,
         evaluate: Evaluator | None = None,
+        is_early_stop: bool = False,
     ) -> None:
         """Send any unmerged progress and disconnect before the run ends. The model keeps its local parameters.
 
@@ -526,6 +549,7 @@ class Leader(Rank):
             permanently: Whether the learner leaves permanently. The run ends once all learners have left permanently.
             preempted: Whether the learner is shutting down after a signal.
             evaluate: Evaluates the global model, if the syncer asks for that because the run is stopped.
+            is_early_stop: Whether the script has ended the training. The run then does not wait for absent learners.
         """
         self._flush()
         patience_seconds = self._plugin.drain_seconds if self._drain else math.inf
@@ -537,7 +561,8 @@ class Leader(Rank):
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
         self._stay_if_asked(evaluate)
-        self._send_goodbye(ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted), is_hasty=is_hasty)
+        goodbye = ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted, is_early_stop=is_early_stop)
+        self._send_goodbye(goodbye, is_hasty=is_hasty)
 
     def _stay_if_asked(self, evaluate: Evaluator | None) -> None:
         """Evaluate the model that the syncer saves. See ``syncer.learners.final_evaluation``."""

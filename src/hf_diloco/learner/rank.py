@@ -95,11 +95,11 @@ class Rank(ABC):
         """The run's schedule as of the current step, identical across ranks."""
         return self._scaling.schedule
 
-    @property
-    def _has_steps_left(self) -> bool:
-        # The last step is the one that ends closest to the token budget, so that rounding does not add a step.
-        has_tokens_left = self.schedule.progress + self.schedule.progress_per_step / 2 < 1
-        return self.global_step < self.total_steps and has_tokens_left
+    def _continues(self) -> bool:
+        """Return whether the run has a step left. The learner only estimates the tokens, so the syncer decides."""
+        if self.total_tokens and not self.schedule.has_step_left:
+            return self._wait_for_tokens()
+        return self.global_step < self.total_steps
 
     @property
     def data_plan(self) -> DataPlan | None:
@@ -243,7 +243,7 @@ class Rank(ABC):
 
     def _adopt(self, schedule: Schedule) -> None:
         self._scaling.schedule = schedule
-        self.clock.advance_to(int(schedule.min_global_step))
+        self.clock.follow(schedule)
 
     def _flush_plan(self) -> Plan:
         count = self.flush_count()
@@ -332,6 +332,10 @@ class Rank(ABC):
     @abstractmethod
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Report evaluation results for the global model. The values are None if there is no evaluation set."""
+
+    @abstractmethod
+    def _wait_for_tokens(self) -> bool:
+        """Wait until the syncer ends a run by tokens or corrects the progress. Return whether training continues."""
 
     @abstractmethod
     def _schedule_after_pause(self) -> Schedule | None:

@@ -227,6 +227,7 @@ class Progress(Stamped):
     learning_rate: float | None = None  # of its latest step; the largest among the parameter groups
     is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
     phase_seconds: tuple[float, float, float] | None = None  # that this process spent starting, training and finishing
+    expects_end: bool = False  # It estimates that all tokens are trained, and waits for `Stop` or `SetSchedule`.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -331,7 +332,6 @@ class DataRequest(DataReport):
 
     number: int
     num_wanted: int  # positions
-    global_step: int = 0
     is_waiting: bool = False  # the learner is out of data and its last lease was empty
     file_wants: tuple[FileWant, ...] = ()  # instead of num_wanted, for a stream of files
     file_ends: tuple[int, ...] = ()  # positions at which files have ended since the last request
@@ -364,6 +364,8 @@ class Goodbye:
     reason: str
     for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
     preempted: bool = False  # it is shutting down after a signal
+    is_early_stop: bool = False  # Its script has ended the training, as with early stopping.
+    is_eviction: bool = False  # The syncer has written this message on the learner's behalf.
 
 
 # ---------------------------------------------------------------------------------------------- syncer -> learner
@@ -398,18 +400,10 @@ class Welcome(Stamped):
 
 @dataclass(frozen=True, kw_only=True)
 class SetSchedule:
-    """Replaces a learner's schedule at its next step boundary. Each learner has at most one in flight."""
+    """Replaces a learner's schedule at its next step boundary."""
 
     schedule: Schedule
     at_step: int  # the learner's inner step that the progress refers to
-
-
-@dataclass(frozen=True, kw_only=True)
-class RunAdvanced:
-    """Tells a learner that takes no steps, as during an evaluation, how far the others have brought the run."""
-
-    outer_step: int  # of the latest merge
-    progress: float  # the share of the run that is done
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -482,8 +476,6 @@ class DataLease:
     bookmark: str = ""  # the first line of the run's bookmark, on request; see data/leases/bookmark.py
     bookmark_files: str = ""  # its second line, if that has changed
     starts_pass_early: bool = False  # a reader leaves the rest of a pass to others; see data/leases/file_leases.py
-    run_progress: int | None = None  # with several datasets: the share of the run, in positions of this dataset
-    run_progress_rate: float = 1.0  # how much that grows with each position that is read of this dataset
 
     @property
     def spans(self) -> Spans:
@@ -637,7 +629,7 @@ class ShardControl(Stamped):
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
-    | SetSchedule | ScheduleApplied | RunAdvanced | TrainedExamples | OfferBase | Probe
+    | SetSchedule | ScheduleApplied | TrainedExamples | OfferBase | Probe
     | Welcome | SendValues | SendProbes | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying

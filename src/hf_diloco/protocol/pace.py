@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.schedule import Schedule
 
 MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
 _WEIGHT_OF_NEWEST = 0.2
@@ -134,10 +135,18 @@ class Clock:
 
     global_step: int = 0
     total_steps: int = 0
+    steps_set_back: int = 0
 
     def step(self) -> None:
         """Count one inner step, without exceeding ``total_steps``."""
         self.global_step = min(self.global_step + 1, self.total_steps)
+
+    def follow(self, schedule: Schedule) -> None:
+        """Move the global step to that of the run, after the learner has paused or trained apart from it."""
+        num_steps = max(int(schedule.steps_set_back) - self.steps_set_back, 0)
+        self.steps_set_back += num_steps
+        self.global_step -= num_steps
+        self.advance_to(int(schedule.min_global_step))
 
     def advance_to(self, outer_step: int) -> None:
         """Advance the global step to ``outer_step``, without moving backwards or exceeding ``total_steps``."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol, cast
 
 import torch
@@ -19,6 +19,7 @@ from hf_diloco.learner.agreement import Control
 from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import fragment_upload
+from hf_diloco.learner.scheduler_steps import step_by_epochs
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
@@ -224,8 +225,19 @@ class VirtualLearner:
         if self._is_over or data.cursor.has_data(is_linked=self.progress.link.is_up):
             self._exchange.begin()
             self._continue()
-        elif self._agenda.now >= self._poll_at:
-            data.poll()
+        else:
+            self._poll(data.poll)
+
+    def _wait_for_tokens(self) -> None:
+        if self._is_over or not self._expects_end:
+            self._exchange.begin()
+            self._continue()
+        else:
+            self._poll(lambda: self._exchange.send(replace(self.progress.report(), expects_end=True)))
+
+    def _poll(self, ask: Callable[[], object]) -> None:
+        if self._agenda.now >= self._poll_at:
+            ask()
             self._poll_at = self._agenda.now + self.speed.step_seconds / 2
             self._agenda.at(self._poll_at, self._wake)
 
@@ -251,12 +263,15 @@ class VirtualLearner:
 
     @property
     def _is_over(self) -> bool:
-        progress, data, schedule = self.progress, self._exchange.data, self._schedule
-        assert schedule is not None
+        progress, data = self.progress, self._exchange.data
         if progress.stage in OVER or (data is not None and data.cursor.is_complete):
             return True
-        has_tokens_left = schedule.progress + schedule.progress_per_step / 2 < 1
-        return progress.clock.global_step >= progress.clock.total_steps or not has_tokens_left
+        return progress.clock.global_step >= progress.clock.total_steps
+
+    @property
+    def _expects_end(self) -> bool:
+        welcome, schedule = self.progress.welcome, self._schedule
+        return bool(welcome and welcome.total_tokens and schedule and not schedule.has_step_left)
 
     def _continue(self) -> None:
         data = self._exchange.data
@@ -265,12 +280,17 @@ class VirtualLearner:
             self._wait(self._wait_for_merges)
         elif self._is_over:
             self._wait(self._wait_for_release)
+        elif self._expects_end:
+            self._wait(self._wait_for_tokens)
         elif data is None:
             self._begin_step(global_step)
-        elif (allotment := data.allot(data.cursor.spec.step_size, 0, 0)).spans:
+        elif (allotment := data.allot(data.cursor.spec.step_size, 0)).spans:
             self._batch = allotment.spans
             self._tell_model("positions", list(positions_of(self._batch)))
-            self._begin_step(allotment.schedule_step if data.cursor.plan.spec.num_epochs else global_step)
+            step, run = global_step, data.cursor.plan.spec
+            if run.num_epochs and self._schedule:
+                step = step_by_epochs(self._schedule, data.cursor.spec, allotment.progress, run.limit, step, (0, 0))
+            self._begin_step(step)
         else:
             if self.progress.has_trained:
                 self._exchange.send(self.progress.report())
@@ -309,11 +329,11 @@ class VirtualLearner:
         replacement = None
         if self._schedule is not None:
             self._schedule = self._schedule.after(steps)
-            replacement = exchange.plan_schedule(self._schedule, steps)
+            replacement = exchange.plan_schedule(steps)
         exchange.complete_boundary(steps, tokens, [(one, self._execute(one)) for one in planned])
         if replacement is not None:
             self._schedule = replacement
-            self.progress.clock.advance_to(int(replacement.min_global_step))
+            self.progress.clock.follow(replacement)
             exchange.record_schedule(replacement)
         exchange.work()
 

@@ -37,6 +37,7 @@ class RunSpec:
     learner_id: int
     training_key: str = ""  # the run key at the time when `hello.training` was set
     estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
+    decay_share: float = 0.0  # see `Schedule`
 
     rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")
 
@@ -70,6 +71,7 @@ class RunSpec:
             "learner_id": self.learner_id,
             "training_key": self.training_key,
             "estimated_steps": self.estimated_steps,
+            "decay_share": self.decay_share,
         }
 
     @classmethod
@@ -79,7 +81,7 @@ class RunSpec:
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
-        optional = {name: values[name] for name in ("training_key", "estimated_steps") if name in values}
+        optional = {name: values[name] for name in ("training_key", "estimated_steps", "decay_share") if name in values}
         return cls(config, layout, hello, int(values["learner_id"]), **optional)
 
     @property
@@ -103,7 +105,7 @@ class RunSpec:
     def with_length(self, amount: float, *, is_explicit: bool = False) -> RunSpec:
         """Return this run with another length in the same unit. Explicit steps override the learners' own epochs."""
         unit, previous = self.length
-        resized = dataclasses.replace(self)
+        resized = dataclasses.replace(self, decay_share=0.0)
         if unit is Unit.STEPS:
             from_epochs = self.hello.steps_from_epochs and not is_explicit
             resized.hello = dataclasses.replace(self.hello, total_steps=int(amount), steps_from_epochs=from_epochs)

@@ -131,7 +131,9 @@ class RunCoordinator:
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
-        self.progress: SharedProgress = SharedProgress(run_spec, self.rounds, self.ledger, self.data, links, tape)
+        self.progress: SharedProgress = SharedProgress(
+            run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
+        )
         self.hangs = Hangs(self.rounds.members, tape)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
@@ -239,7 +241,7 @@ class RunCoordinator:
             self._links.send([learner_id], ms.Notice(text=warning))
         self.progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
-        self._handle(learner_id, hello)
+        self._handle(learner_id, self.progress.on_run_clock(learner_id, hello))
 
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
@@ -248,7 +250,7 @@ class RunCoordinator:
             goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
             self._remove(learner_id, goodbye)
 
-    def _remove(self, learner_id: int, goodbye: ms.Goodbye, *, is_evicted: bool = False) -> None:
+    def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         account = self.ledger.account(learner_id)
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
@@ -260,7 +262,7 @@ class RunCoordinator:
                 reason=goodbye.reason,
                 for_good=goodbye.for_good,
                 preempted=goodbye.preempted,
-                evicted=is_evicted,
+                evicted=goodbye.is_eviction,
                 tokens_trained=account.trained.get(account.incarnation, 0),
             )
         )
@@ -283,7 +285,7 @@ class RunCoordinator:
         if goodbye := self.rounds.eviction(learner_id, self.evictions.reasons[learner_id]):
             self._refuse_evicted(learner_id)
             self.ledger.account(learner_id).has_ended = True
-            self._remove(learner_id, goodbye, is_evicted=True)
+            self._remove(learner_id, goodbye)
 
     def _refuse_evicted(self, learner_id: int) -> None:
         notice = eviction_notice(learner_id, self.evictions.reasons[learner_id])
@@ -308,6 +310,7 @@ class RunCoordinator:
                 self.progress.acknowledge(learner_id, message)
             case ms.DataReport():
                 self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
+                self.progress.announce()
             case ms.Probe():
                 if not message.is_result:
                     self._links.send([learner_id], stamped(message, message.num_bytes, time.monotonic()), payload)
@@ -348,13 +351,14 @@ class RunCoordinator:
                 self._on_initial_model(learner_id, message, payload)
 
     def _on_progress(self, learner_id: int, message: ms.Progress) -> None:
+        message = self.progress.on_run_clock(learner_id, message)
         account = self.ledger.account(learner_id)
         has_discarded = message.tokens_overwritten > account.overwritten.get(account.incarnation, 0)
         if has_discarded and self.run_spec.config.on_arrival == "carry":  # `overwrite` discards steps by design
             self.data.rejected(learner_id)
         self._count_tokens(learner_id, message)
         self._handle(learner_id, message)
-        self.progress.review(learner_id)
+        self.progress.review(learner_id, message)
         self.evaluations.request_if_due(self.outer_step)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
@@ -569,6 +573,7 @@ class RunCoordinator:
             trained_sample=self.overlap.snapshot(),
             global_step=self.outer_step,
             lost_until=self._lost_until,
+            missed_stop=self.progress.missed_stop(),
         )
 
     def save(self) -> None:
@@ -582,7 +587,6 @@ class RunCoordinator:
             self.state.reset_to_published()
             self.ledger.end()
             self.progress.end(self.checkpointer.latest_step())
-            self.data.end_at(self.outer_step)
             self.data.warn_if_unread()
         self.overlap.measure()
         tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}

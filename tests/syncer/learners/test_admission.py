@@ -1,5 +1,6 @@
 """Tests for comparing a learner's length and optimizer with those of the run."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -86,6 +87,26 @@ def test_other_optimizer_settings_are_adopted_or_reported(change, factors, says)
     admission = check(hello(), hello(**change))
     assert admission.adaptation[:2] == pytest.approx(factors)
     assert says in " ".join(difference_warning(1, difference) for difference in admission.differences)
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "second", "says"),
+    [
+        ("warmup_stable_decay", {"num_decay_steps": 90}, {"num_decay_steps": 5}, "decay of learner 1 is 5 steps"),
+        ("cosine_with_min_lr", {"min_lr_rate": 0.1}, {"min_lr_rate": 0.15}, "16% of the peak, but the run's is"),
+        ("polynomial", {"power": 1}, {"power": 2}, "learning rate schedule of learner 1"),
+    ],
+)
+def test_schedules_are_compared_by_their_values(kind, first, second, says):
+    def learner(steps, options):
+        optimizer = torch.optim.AdamW([torch.ones(1)])
+        scheduler = get_scheduler(kind, optimizer, 10, steps, options)
+        training = describe_training(optimizer, scheduler, steps, options.get("num_decay_steps", 0))
+        return replace(hello(steps, 2), training=training)
+
+    assert not check(learner(1000, first), learner(334, first)).differences
+    (difference,) = check(learner(1000, first), learner(1000, second)).differences
+    assert says in difference_warning(1, difference)
 
 
 def test_length_keeps_its_unit():

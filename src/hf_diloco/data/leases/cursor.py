@@ -24,7 +24,6 @@ from hf_diloco.protocol.data_records import (
 )
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
-from hf_diloco.protocol.schedule import with_fixed_phases
 
 _LEAD_SECONDS = 2.0  # seconds of training data that a learner keeps leased; it requests more when half is left
 _LEAD_ROUND_TRIPS = 6
@@ -72,7 +71,6 @@ class DataCursor:
         self._requested_at = -math.inf
         self._round_trip_seconds = 0.0
         self._num_read = self._num_read_at_request = self._num_read_elsewhere = 0
-        self._min_share = 0.0  # of the run, as announced since the last lease
         self._stock: Stock = FileStock(spec, plan) if plan.spec.shards else RangeStock(plan.spec, spec.step_size)
         self._bookmark = "", ""
         self._bookmark_step = 0
@@ -131,7 +129,6 @@ class DataCursor:
             self._bookmark = lease.bookmark, lease.bookmark_files or self._bookmark[1]
             self._bookmark_step = self.num_steps
         self._num_read_elsewhere = lease.progress - self._num_read_at_request
-        self._min_share = 0.0
         self._num_confirmed = request.first_record + len(request.steps)
         resolved = self._records[: max(min(lease.num_resolved, self._num_confirmed) - self._first_record, 0)]
         # If the syncer loses a merge that this learner has not applied yet, the learner sends those steps again.
@@ -140,35 +137,23 @@ class DataCursor:
         self._first_record += num_final
         self._must_request = False
 
-    def advance_to(self, share: float) -> None:
-        """Record the share of a run by epochs that is done, which the syncer announces while this learner pauses."""
-        if self.plan.spec.num_epochs is not None:
-            self._min_share = share
-            self._must_request = True
-
-    def reschedule(self, global_step: int, warmup_steps: int, decay_steps: int) -> Allotment | None:
-        """Update the schedule step of the next step's allotment, from which a replay also takes it, and return that."""
-        if not self._allotments:
-            return None
-        schedule_step = self._schedule_step(self._run_progress, global_step, warmup_steps, decay_steps)
-        self._allotments[-1] = self._allotments[-1]._replace(schedule_step=schedule_step)
-        return self._allotments[-1]
+    def record_schedule_step(self, schedule_step: int) -> None:
+        """Add the step of the scheduler to the next step's allotment, from which a replay takes it."""
+        if self._allotments:
+            self._allotments[-1] = self._allotments[-1]._replace(schedule_step=schedule_step)
 
     def has_data(self, count: int = 1, *, is_linked: bool) -> bool:
         """Return whether data is available, using up to ``count`` unassigned examples if the syncer's reply is late."""
         is_late = self._request is not None and self._num_read > self._num_read_at_request
         return self._script is not None or self._stock.has_data(count, is_linked=is_linked, is_late=is_late)
 
-    def allot(
-        self, count: int, *, is_linked: bool, global_step: int = 0, warmup_steps: int = 0, decay_steps: int = 0
-    ) -> Allotment:
+    def allot(self, count: int, *, is_linked: bool) -> Allotment:
         """Remove up to ``count`` assigned dataset positions from the queue and return them for the dataloader."""
         if self._script is not None:  # steps after the recorded ones were never merged, so any data will do
             return self._script.popleft() if self._script else Allotment(((0, self.spec.step_size),), 0, 0)
         assert isinstance(self._stock, RangeStock)
         self.has_data(count, is_linked=is_linked)
-        schedule_step = self._schedule_step(self._run_progress, global_step, warmup_steps, decay_steps)
-        return self._allot(self._stock.take(count), (), schedule_step)
+        return self._allot(self._stock.take(count), ())
 
     def allot_files(self, starved: Sequence[Need], *, is_linked: bool) -> Allotment:
         """Remove and return the new windows of all readers, given those that have run out of a source."""
@@ -181,7 +166,7 @@ class DataCursor:
         self.has_data(is_linked=is_linked)
         leases, revoked = self._stock.take()
         self._release(revoked)
-        return self._allot((), leases, 0, revoked)
+        return self._allot((), leases, revoked)
 
     def end_files(self, ends: Sequence[FileEnd]) -> None:
         """Hold the rest of files that have ended, so that it is not leased before a step or a fault reports it."""
@@ -194,14 +179,12 @@ class DataCursor:
     def _run_progress(self) -> int:
         return min(self._num_read_elsewhere + self._num_read, self.plan.spec.limit)
 
-    def _allot(self, spans: Spans, shards: tuple[Lease, ...], schedule_step: int, revoked: Spans = ()) -> Allotment:
+    def _allot(self, spans: Spans, shards: tuple[Lease, ...], revoked: Spans = ()) -> Allotment:
         for allotted in (spans, *(shard.spans for shard in shards)):
             self._allotted.add(allotted)
         num_readers = max(len(self.lease.readers), 1) if self.lease else 1
         is_watched = bool(self.watched())
-        self._allotments.append(
-            Allotment(spans, self._run_progress, schedule_step, num_readers, shards, is_watched, revoked)
-        )
+        self._allotments.append(Allotment(spans, self._run_progress, 0, num_readers, shards, is_watched, revoked))
         return self._allotments[-1]
 
     def watched(self, spans: Spans | None = None) -> Spans:
@@ -280,7 +263,6 @@ class DataCursor:
             epoch_ends=self._new_ends(),
             is_settled=wanted.is_waiting and is_settled and progress.counters.steps == self.num_steps,
             settled_until=self._accounted_steps,
-            global_step=progress.clock.global_step,
             wants_bookmark=2 * (self.num_steps - self._bookmark_step) >= sync_every,
             attempt=self._attempt if self.has_attempt else None,
             faults=tuple(self._faults),
@@ -306,17 +288,3 @@ class DataCursor:
         num_sent = self._num_ends_sent
         self._num_ends_sent = len(self._epoch_ends)
         return self._epoch_ends if len(self._epoch_ends) > num_sent else ()
-
-    def _schedule_step(self, progress: int, global_step: int, warmup_steps: int, decay_steps: int) -> int:
-        """Return the step of the learning rate scheduler, given the positions of this dataset that were read."""
-        if self.plan.spec.num_epochs is None:
-            return 0
-        lease = self.lease
-        has_peers = lease is not None and (len(lease.readers) > 1 or lease.run_progress is not None)
-        if lease is not None and lease.run_progress is not None:
-            progress = lease.run_progress + round((progress - lease.progress) * lease.run_progress_rate)
-        step = self.spec.steps_until(max(progress, round(self._min_share * self.plan.spec.limit)))
-        total = self.spec.steps_until(self.plan.spec.limit)
-        if global_step < step or has_peers:  # a single learner repeats the rates of the steps that it has lost
-            step = with_fixed_phases(step, total, global_step, warmup_steps, decay_steps)
-        return max(min(step, total - 1), 0)

@@ -155,7 +155,9 @@ class DataLedger:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
         unfinished = self.unfinished(members, now)
-        answer = DataLease(
+        if data.spec.num_epochs:
+            self.state.progress.spread(unfinished, self._num_left(), self._num_total)
+        return DataLease(
             number=request.number,
             readers=tuple(peers),
             progress=self._maps[reader.dataset].progress(taken, map(self._num_pending, peers)),
@@ -165,29 +167,10 @@ class DataLedger:
             watched=data.quarantine.announced(reader.held),
             **offer._asdict(),
         )
-        return self._with_run_progress(answer, data, unfinished, members) if data.spec.num_epochs else answer
 
-    def _with_run_progress(
-        self, lease: DataLease, data: DatasetState, unfinished: list[str], members: Mapping[int, Member]
-    ) -> DataLease:
-        """Add the progress through all datasets, which determines the learning rate."""
-        progress = self.state.progress
-        num_left = self._num_left()
-        progress.spread(unfinished, num_left, sum(one.spec.limit for one in self._datasets.values()))
-        if len(self._datasets) == 1:
-            return lease
-        speeds = {name: self._positions_per_second(name, members) for name in unfinished if num_left[name]}
-        own_speed = speeds.get(data.spec.dataset)
-        speedup = sum(speeds.values()) / own_speed if own_speed else len(speeds)
-        return replace(
-            lease,
-            run_progress=round(progress.share(num_left) * data.spec.limit),
-            run_progress_rate=speedup * data.spec.limit / max(progress.num_positions, 1),
-        )
-
-    def _positions_per_second(self, dataset: str, members: Mapping[int, Member]) -> float:
-        readers = {who: reader for who, reader in self._active(dataset).items() if who in members}
-        return sum(one.step_size / members[who].step_seconds for who, one in readers.items() if members[who].steps)
+    @property
+    def _num_total(self) -> int:
+        return sum(data.spec.limit for data in self._datasets.values())
 
     def _num_left(self) -> dict[str, int]:
         """Count the positions of each dataset that are unread, or whose steps were discarded."""
@@ -202,8 +185,11 @@ class DataLedger:
         num_left = self._num_left()
         if len(num_left) > 1 and self.state.progress.datasets:
             return self.state.progress.share(num_left)
-        num_total = sum(data.spec.limit for data in self._datasets.values())
-        return 1 - sum(num_left.values()) / num_total if num_total else 0.0
+        return 1 - sum(num_left.values()) / self._num_total if self._num_total else 0.0
+
+    def share_of_step(self, learner_id: int) -> float:
+        """Return what one step of a learner adds to :meth:`progress`."""
+        return self._readers[learner_id].step_size / max(self.state.progress.num_positions or self._num_total, 1)
 
     def unfinished(self, members: Mapping[int, Member], now: float) -> list[str]:
         """Return the datasets that the run has yet to complete."""
@@ -237,18 +223,6 @@ class DataLedger:
 
     def coverage(self) -> tuple[Coverage, ...]:
         return tuple(positions.coverage() for positions in self._maps.values())
-
-    def steps_left(self, members: Mapping[int, Member]) -> int:
-        """Estimate the number of steps that the fastest learner needs until all requested epochs are read."""
-        estimates = [0]
-        for dataset, data in self._datasets.items():
-            readers = {who: reader for who, reader in self._active(dataset).items() if who in members}
-            if readers:
-                fastest = min(members[who].step_seconds for who in readers)
-                per_step = sum(one.step_size * fastest / members[who].step_seconds for who, one in readers.items())
-                num_unmerged = sum(size_of(step.spans) for one in readers.values() for step in one.unmerged)
-                estimates.append(math.ceil((data.unread((0, data.spec.limit)) - num_unmerged) / per_step))
-        return max(estimates)
 
     def _num_pending(self, learner_id: int) -> int:
         """Count the positions assigned to a learner that are still unread or were used in rejected steps."""

@@ -10,7 +10,7 @@ from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, size_of
 from hf_diloco.protocol.data_records import DataSpec, FileWant, Spare
 from hf_diloco.protocol.messages import DataLease
 
-_PROGRESS_UPDATES = 200  # how many times a learner refreshes its schedule's progress during an epoch-based run
+_PROGRESS_UPDATES = 200  # how many times a learner refreshes the run's epoch during an epoch-based run
 
 
 class Outlook(NamedTuple):

@@ -235,7 +235,9 @@ class AttachedTraining:
         if not self.is_open:
             return
         try:
-            self.session.member.shutdown.leave("the script stopped training", permanently=permanently)
+            self.session.member.shutdown.leave(
+                "the script stopped training", permanently=permanently, is_early_stop=permanently
+            )
         finally:
             self.session.close()
         self.outputs.guard.training_stopped()

@@ -110,8 +110,7 @@ class DataSession:
 
     def catch_up(self) -> None:
         """Update the schedule step of a run by epochs after a pause."""
-        if self.feed is not None and self.progress is not None and self.is_by_epochs:
-            self.feed.reschedule()
+        if self.progress is not None and self.is_by_epochs:
             self.progress.update()
 
     def finish(self) -> None:

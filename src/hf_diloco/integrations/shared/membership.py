@@ -28,7 +28,6 @@ from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
-from hf_diloco.integrations.shared.progress import step_by_tokens
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.schedules import ScheduleFollower
 from hf_diloco.integrations.shared.shutdown import Shutdown
@@ -42,6 +41,7 @@ from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
+from hf_diloco.learner.scheduler_steps import step_by_tokens
 from hf_diloco.learner.stop_vote import StopVote
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
@@ -150,7 +150,7 @@ class Membership:
                 resumed_from=resumed_from,
                 work_record=work_record,
                 files=files,
-                training=describe_training(self._optimizer, scheduler, total_steps),
+                training=describe_training(self._optimizer, scheduler, total_steps, phases[1]),
                 optimizer=self._optimizer,
                 link=link,
                 ranks=self._ranks,
@@ -246,7 +246,7 @@ class Membership:
         if self.data.progress is not None and self.is_by_epochs:
             return self.data.progress.schedule_step
         if learner.total_tokens and self._own_steps:
-            return step_by_tokens(learner.schedule.progress, self._own_steps, learner.global_step, self._phases)
+            return step_by_tokens(learner.schedule, self._own_steps, learner.global_step, self._phases)
         return round(learner.global_step * learner.schedule.stretch)
 
     def result(self) -> Result:

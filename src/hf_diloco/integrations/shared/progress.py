@@ -1,19 +1,12 @@
-"""Converts the data or the tokens that the run has trained into a step of the script's scheduler."""
+"""Follows the epoch and the step of the scheduler in a run that distributes its data."""
 
 from __future__ import annotations
 
 from hf_diloco.learner.data.feed import DataFeed
-from hf_diloco.protocol.schedule import with_fixed_phases
 
 # The schedule goes back if the lost work exceeds both of these. Otherwise it pauses.
 _MAX_PAUSE_SHARE = 0.02
 _MAX_PAUSE_STEPS = 48
-
-
-def step_by_tokens(progress: float, total_steps: int, global_step: int, phases: tuple[int, int]) -> int:
-    """Return the step of a scheduler of ``total_steps`` steps, for a run that has trained a share of its tokens."""
-    step = with_fixed_phases(round(progress * total_steps), total_steps, global_step, *phases)
-    return min(step, total_steps - 1)
 
 
 class RunProgress:
@@ -44,9 +37,10 @@ class RunProgress:
         feed = self._feed
         self._num_skipped += was_skipped
         self.position = max(self.position, min(feed.progress, feed.spec.limit))
-        step = max(feed.schedule_step - self._num_skipped, 0)
+        step = max(feed.schedule_step() - self._num_skipped, 0)
         if step > self.schedule_step or self._is_large_loss(self.schedule_step - step):
             self.schedule_step = step
+        feed.record_schedule_step(self.schedule_step + self._num_skipped)
         size = feed.spec.epoch_size
         self.epoch = self.position / size if size else max(self.epoch, float(feed.next_epoch))
 

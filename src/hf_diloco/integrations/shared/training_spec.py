@@ -10,10 +10,13 @@ from hf_diloco.integrations.shared.schedules import declared_steps, num_steps, u
 from hf_diloco.learner.weight_decay import is_decay_scalable
 from hf_diloco.protocol.schedule import TrainingSpec
 
+_NUM_SAMPLES = 7
 _TRANSFORMERS_SCHEDULE = re.compile(r"_get_(\w+?)(_schedule\w*|_lambda)")
 
 
-def describe_training(optimizer: Any, scheduler: Any, total_steps: int | None) -> TrainingSpec | None:
+def describe_training(
+    optimizer: Any, scheduler: Any, total_steps: int | None, decay_steps: int = 0
+) -> TrainingSpec | None:
     """Return the settings that are in effect, which a checkpoint may have changed, or None without an optimizer."""
     groups = [group for group in getattr(optimizer, "param_groups", ()) if group["params"]]
     if not groups:
@@ -23,6 +26,8 @@ def describe_training(optimizer: Any, scheduler: Any, total_steps: int | None) -
     scheduler, steps_per_update = unwrap(scheduler)
     scheduled_rates = _peak_rates(scheduler, groups) if num_steps(scheduler) is not None else ()
     warmup_steps = declared_steps(scheduler, "num_warmup_steps", "warmup_num_steps") / steps_per_update
+    last_step = total_steps or 0
+    first_step = last_step - decay_steps if decay_steps else warmup_steps
     return TrainingSpec(
         optimizer=_optimizer_name(unwrapped, defaults),
         peak_rates=scheduled_rates or _distinct([defaults.get("lr")]),
@@ -31,7 +36,17 @@ def describe_training(optimizer: Any, scheduler: Any, total_steps: int | None) -
         warmup_steps=round(warmup_steps),
         warmup_share=warmup_steps / total_steps if total_steps else 0.0,
         is_decay_scalable=is_decay_scalable(optimizer),
+        decay_steps=decay_steps,
+        curve=_curve(scheduler, first_step * steps_per_update, last_step * steps_per_update),
     )
+
+
+def _curve(scheduler: Any, first: float, last: int) -> tuple[float, ...]:
+    """Sample a schedule of Transformers, whose values depend only on the step. Other functions may have a state."""
+    if _scheduler_name(scheduler) == type(scheduler).__name__ or last <= first:
+        return ()
+    steps = (first + (last - first) * (index + 0.5) / _NUM_SAMPLES for index in range(_NUM_SAMPLES))
+    return tuple(float(scheduler.lr_lambdas[0](step)) for step in steps)
 
 
 def _optimizer_name(optimizer: Any, defaults: dict[str, Any]) -> str:

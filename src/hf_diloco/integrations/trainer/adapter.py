@@ -169,6 +169,8 @@ class TrainerAdapter:
             self._epochs.after_step()
         if continues and member.learner.total_tokens:
             follow_tokens(state, member.learner.schedule)
+        elif continues and not is_last and member.learner.schedule.steps_set_back:
+            state.max_steps = state.global_step + member.learner.total_steps - member.learner.global_step
         if not continues and not is_last:
             _stop(self.trainer)
         member.evaluate(member.shutdown.evaluate)
@@ -303,7 +305,7 @@ class TrainerAdapter:
         trainer = self.trainer
         is_training = not (member.stop_requested or member.has_ended)
         if is_training and trainer.control.should_training_stop:
-            member.shutdown.leave("training ended early at this learner")
+            member.shutdown.leave("training ended early at this learner", is_early_stop=True)
             best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
             keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
             warnings.warn(

@@ -72,7 +72,7 @@ class ForeignLoop:
         """Send the unmerged steps and leave the run."""
         if self._session is not None and not self._session.member.has_ended:
             if control.should_training_stop:
-                self._session.member.shutdown.leave("training ended early at this learner")
+                self._session.member.shutdown.leave("training ended early at this learner", is_early_stop=True)
             else:  # the data ran out
                 self._session.finish()
         self._close()

@@ -35,7 +35,7 @@ class DataClient:
         self._send = send
         self._unanswered: ms.DataLease | None = None  # the latest lease when a wait for the next one timed out
 
-    def allot(self, count: int, num_queued: int, warmup_steps: int, decay_steps: int = 0) -> Allotment:
+    def allot(self, count: int, num_queued: int) -> Allotment:
         """Reserve up to ``count`` of the examples assigned to this learner, and request more if they run low."""
         cursor = self.cursor
         progress = self._progress
@@ -44,20 +44,14 @@ class DataClient:
                 count = min(count, self._steps_left * cursor.spec.step_size - num_queued)
             if cursor.spec.can_regroup:  # a generation that is cut short has to be padded
                 count += -count % cursor.spec.generation_size
-            allotment = cursor.allot(
-                count,
-                is_linked=progress.link.is_up,
-                global_step=progress.clock.global_step,
-                warmup_steps=warmup_steps,
-                decay_steps=decay_steps,
-            )
+            allotment = cursor.allot(count, is_linked=progress.link.is_up)
             self._request()
         return allotment
 
-    def reschedule(self, warmup_steps: int, decay_steps: int) -> Allotment | None:
-        """Update the schedule step after a pause; see :meth:`DataCursor.reschedule`."""
+    def record_schedule_step(self, schedule_step: int) -> None:
+        """Record the step of the scheduler; see :meth:`DataCursor.record_schedule_step`."""
         with self._lock:
-            return self.cursor.reschedule(self._progress.clock.global_step, warmup_steps, decay_steps)
+            self.cursor.record_schedule_step(schedule_step)
 
     def allot_files(self, starved: Sequence[Need]) -> Allotment:
         """Take the new windows of all readers, and request more if they run low."""

@@ -24,6 +24,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.scheduler_steps import step_by_epochs
 from hf_diloco.protocol.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
 
 logger = logging.getLogger(__name__)
@@ -63,7 +64,7 @@ class DataFeed(ABC):
         self.source = source.in_run(self._plan)
         self.spec = self._plan.spec
         self.progress = 0  # positions that the whole run has read
-        self.schedule_step = 0  # step of the learning-rate schedule, in an epoch-based run
+        self._recorded_step = 0  # of the scheduler, in a replay
         self.rewinds_schedule = self._plan.rewinds_schedule
         self.num_readers = 1  # learners that share the dataset
         self._learner = learner
@@ -108,10 +109,20 @@ class DataFeed(ABC):
     def next_batch(self) -> Batch | None:
         """Return the next batch, moved to the training device, or None if training has ended."""
 
-    def reschedule(self) -> None:
-        """Update :attr:`schedule_step` with the progress that the run has made during a pause."""
-        unchanged = Allotment((), self.progress, self.schedule_step, self.num_readers)
-        self._share(lambda data: data.reschedule(self.source.warmup_steps, self.source.decay_steps) or unchanged)
+    def schedule_step(self) -> int:
+        """Return the step of the scheduler for the next batches of a run by epochs."""
+        if self._plan.script is not None or self.spec.num_epochs is None:
+            return self._recorded_step
+        learner, source = self._learner, self.source
+        phases = source.warmup_steps, source.decay_steps
+        return step_by_epochs(
+            learner.schedule, source.spec, self.progress, self.spec.limit, learner.global_step, phases
+        )
+
+    def record_schedule_step(self, step: int) -> None:
+        """Record the step of the scheduler that the next batches are trained with, for a replay."""
+        if isinstance(self._learner, Leader):
+            self._learner.data.record_schedule_step(step)
 
     def commit(self, *, is_step: bool) -> None:
         """Mark the batches fetched since the last call as read. Pass ``is_step=False`` if they were not trained on."""
@@ -201,7 +212,7 @@ class DataFeed(ABC):
         if self._group is not None:
             dist.broadcast_object_list(shared, src=0, group=self._group)
         allotment: Allotment = shared[0]
-        self.progress, self.schedule_step = allotment.progress, allotment.schedule_step
+        self.progress, self._recorded_step = allotment.progress, allotment.schedule_step
         self.num_readers = allotment.num_readers
         return allotment
 
@@ -280,9 +291,7 @@ class SpanFeed(DataFeed):
     def _allot(self) -> None:
         source = self.source
         count = source.spec.step_size + self._reserve - self._num_queued
-        allotment = self._share(
-            lambda data: data.allot(count, self._num_queued, source.warmup_steps, source.decay_steps)
-        )
+        allotment = self._share(lambda data: data.allot(count, self._num_queued))
         self._reader.queue.extend(allotment.spans)
         self._unloaded.extend(allotment.spans)
         self._is_short = size_of(allotment.spans) < count

@@ -146,7 +146,6 @@ class LearnerState:
         self._priority_operations: dict[OperationKind, Operation] = {}  # operations that precede all others, in order
         self._reset = _Reset.NONE
         self._next_schedule: ms.SetSchedule | None = None
-        self.missed: ms.RunAdvanced | None = None  # the progress of the run during a pause
         self._min_global_step = 0.0  # part of every later schedule, since a replay only applies the last one of a step
         self.values_request = ms.SendValues()
         self.must_evaluate = False
@@ -342,8 +341,8 @@ class LearnerState:
                 self.best_score = message.best_score
             case ms.SetSchedule():
                 self._next_schedule = message
-            case ms.RunAdvanced():
-                self.missed = message
+                reached = min(message.schedule.min_global_step, self.clock.total_steps - 1)
+                self._min_global_step = max(self._min_global_step, reached)
             case ms.TrainUntil():
                 self._pause_at_step = message.steps
             case ms.Stop():
@@ -510,20 +509,16 @@ class LearnerState:
             planned.append(Operation(OperationKind.EVALUATE))
         return planned
 
-    def plan_schedule(self, schedule: Schedule, num_new_steps: int) -> Schedule | None:
-        """Return the schedule that replaces the current ``schedule``, if there is a new one."""
-        assert self.welcome is not None
-        message, missed = self._next_schedule, self.missed
-        self._next_schedule = self.missed = None
-        if message is None and missed is None:
+    def plan_schedule(self, num_new_steps: int) -> Schedule | None:
+        """Return the schedule to apply at this step boundary, if there is a new one."""
+        message, self._next_schedule = self._next_schedule, None
+        if message is None:
             return None
-        if message is not None:
-            schedule = message.schedule.after(self.counters.steps + num_new_steps - message.at_step)
-        if missed is not None:
-            self._min_global_step = max(self._min_global_step, min(missed.outer_step, self.clock.total_steps - 1.0))
-            if self.welcome.total_tokens:
-                schedule = schedule._replace(progress=max(schedule.progress, missed.progress))
-        return schedule._replace(min_global_step=float(max(schedule.min_global_step, self._min_global_step)))
+        schedule = message.schedule.after(self.counters.steps + num_new_steps - message.at_step)
+        if schedule.steps_set_back > self.clock.steps_set_back:  # not behind a merge that it has applied
+            merged_at = [fragment.version.outer_step for fragment in self.fragments if fragment.version]
+            self._min_global_step = max([self._min_global_step, *merged_at])
+        return schedule._replace(min_global_step=float(self._min_global_step))
 
     def record_schedule(self, schedule: Schedule) -> ms.ScheduleApplied:
         """Record that all ranks have applied a schedule, and return the acknowledgement."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import Released, Send, Stop, Version
+from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, RELEASED, STARTED, Connection, Event, Instruction
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member, Members
@@ -63,6 +64,15 @@ class Ending:
         self._finish_at: float | None = None  # when to stop the learners that are still training
         self._uploader: int | None = None  # the first learner that held the final values
         self._saved_at = 0.0  # when the final values were saved
+        self._left_at = -math.inf  # when a learner last left permanently by its own decision
+        self._stopped_early_at = -math.inf  # likewise, because its script considers the training done
+
+    def record_goodbye(self, message: Goodbye, now: float) -> None:
+        """Record why a learner has left, which decides how long the run waits for those that were already absent."""
+        if message.for_good and not message.is_eviction:
+            self._left_at = now
+        if message.is_early_stop:
+            self._stopped_early_at = now
 
     def stop_stragglers(self, now: float) -> list[Send]:
         """Stop any learners that are still training ``finish_wait_seconds`` after one has completed the run."""
@@ -106,13 +116,11 @@ class Ending:
         if all(member.connection is Connection.LEFT for member in self._members.values()):
             return True
         if self._finish_at is None:
-            return self._have_all_ended_early(now)
+            return now >= self._gives_up_at()
         if now >= self._finish_at:
             return now >= self._pauses_end_at() and all(member.activity in FINISHED for member in self._members.present)
         if self.expects_checkpoints:
-            return all(
-                member.activity in FINISHED or member.connection is Connection.LEFT for member in self._members.values()
-            )
+            return not self._unfinished()
         training = [member for member in self._members.connected() if member.instruction in STARTED]
         return bool(training) and all(member.activity in FINISHED for member in training)  # includes idle learners
 
@@ -125,17 +133,26 @@ class Ending:
         silent_at = [member.alive_at + max(IDLE_SECONDS, IDLE_STEPS * member.step_seconds) for member in busy]
         return min(max([self._finish_at, *silent_at]), self._finish_at + _LONG_PAUSE_SECONDS)
 
-    def _have_all_ended_early(self, now: float) -> bool:
-        if not any(member.activity in FINISHED for member in self._members.present):
-            return False  # disconnected learners may still return
-        unfinished = [
-            member
-            for member in self._members.values()
-            if not (member.activity in FINISHED or member.connection is Connection.LEFT)
-        ]
-        return all(
-            member.connection not in LINKED and now >= member.absent_since + _RETURN_SECONDS for member in unfinished
-        )
+    def _unfinished(self) -> list[Member]:
+        remaining = (member for member in self._members.values() if member.connection is not Connection.LEFT)
+        return [member for member in remaining if member.activity not in FINISHED]
+
+    def _gives_up_at(self) -> float:
+        """Return when an incomplete run ends, unless a learner continues it.
+
+        It never does if its last learner was lost or preempted, because that one is expected to restart.
+        """
+        has_finished = any(member.activity in FINISHED for member in self._members.present)
+        if not has_finished and self._left_at == -math.inf:
+            return math.inf
+        deadlines = []
+        for member in self._unfinished():
+            heard_at = max(member.absent_since, member.linked_at, member.alive_at, member.progressed_at or 0.0)
+            if member.connection in LINKED:
+                deadlines.append(heard_at + max(_RETURN_SECONDS, IDLE_STEPS * member.step_seconds))
+            elif heard_at > self._stopped_early_at:
+                deadlines.append(heard_at + _RETURN_SECONDS if has_finished or heard_at <= self._left_at else math.inf)
+        return max(deadlines, default=-math.inf)
 
     def save(self) -> list[SaveFinal]:
         if self.phase is not RunPhase.DRAINING:
@@ -170,9 +187,7 @@ class Ending:
         return all(
             member.connection is Connection.LEFT
             or (member.instruction in RELEASED and now - member.released_at >= timeout)
-            or (
-                member.connection not in LINKED and now - member.absent_since >= timeout
-            )  # its release may have been lost
+            or (member.connection not in LINKED and now - member.absent_since >= timeout)  # it may lack its release
             or (member.hangs(now) and now >= self._waits_until(member))
             for member in self._members.values()
         )
@@ -187,12 +202,8 @@ class Ending:
         if self.phase is RunPhase.FINISHED:
             linked = [member for member in self._members.connected() if member.instruction not in RELEASED]
             return [self._waits_until(member) for member in linked]
-        if self._finish_at is None and any(member.activity in FINISHED for member in self._members.present):
-            return [
-                member.absent_since + _RETURN_SECONDS
-                for member in self._members.values()
-                if member.connection not in LINKED
-            ]
-        if self._finish_at is None or self.phase is not RunPhase.TRAINING:
+        if self.phase is not RunPhase.TRAINING:
             return []
+        if self._finish_at is None:
+            return [at] if math.isfinite(at := self._gives_up_at()) else []
         return [self._finish_at, self._pauses_end_at()]

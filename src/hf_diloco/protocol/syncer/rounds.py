@@ -191,7 +191,7 @@ class Rounds:
         )
         if member is None or member.connection is Connection.LEFT or not (member.connection in LINKED or is_permanent):
             return None
-        return ms.Goodbye(reason=f"evicted: {reason}", for_good=is_permanent)
+        return ms.Goodbye(reason=f"evicted: {reason}", for_good=is_permanent, is_eviction=True)
 
     def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
         """Record that a learner connected to or disconnected from the shard that owns these fragments."""
@@ -337,6 +337,7 @@ class Rounds:
             member.absent_since = now
             member.absent_because = message.reason
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
+        self._ending.record_goodbye(message, now)
         self.open_rounds.forget_asks(member.learner_id)
         self.supplier.forget(member.learner_id)
 

@@ -30,8 +30,6 @@ from hf_diloco.syncer.data.bad_data import BadData
 
 logger = logging.getLogger(__name__)
 
-_ESTIMATE_EVERY_SECONDS = 0.5  # an estimate visits every learner
-
 
 class Distribution:
     """Assigns training data to learners, if the first learner enabled data distribution.
@@ -46,8 +44,6 @@ class Distribution:
         self._ledger = DataLedger(run_spec.config)
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._has_warned_of_early_pass = False
-        self._estimated_at = -math.inf
-        self.progress = 0.0  # the share of a run by epochs that is merged or awaits its merge, as of the last lease
 
     def snapshot(self) -> DataState:
         """Return a copy of the data assignment state to store in a checkpoint."""
@@ -57,7 +53,6 @@ class Distribution:
         """Restore the data assignments from a checkpoint and replay later events, skipping merges that were lost."""
         self._ledger = replay_data(self._run_spec.config, state, since, merges)
         self._bad_data.on_restored(self._ledger)
-        self._measure_progress()
 
     def recount(self, tape: Iterable[events.Event], merges: Sequence[events.Round]) -> None:
         """Build the data assignments again from the whole tape, skipping merges that were lost."""
@@ -171,13 +166,8 @@ class Distribution:
         lease = None
         if isinstance(message, ms.DataRequest):
             lease = self._ledger.lease(learner_id, message, rounds.members, now)
-            self._measure_progress()
             self._bad_data.skip_confirmed(self._ledger)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
-            is_due = lease.is_scarce or now >= self._estimated_at + _ESTIMATE_EVERY_SECONDS
-            if is_due and message.steps and self._run_spec.num_epochs is not None:
-                self._estimated_at = now
-                self._estimate_length(rounds, message.global_step)
         is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
         if is_new or message.epoch_ends:
             first = max(num_known, message.first_record)
@@ -217,14 +207,18 @@ class Distribution:
         """Return how much of each dataset has been trained on, or an empty tuple if data distribution is disabled."""
         return self._ledger.coverage()
 
-    def end_at(self, global_step: int) -> None:
-        """Replace the estimated ``total_steps`` with the actual final step once all epochs have been completed.
+    def progress(self) -> float:
+        """Return the share of a run by epochs that is merged or awaits its merge."""
+        return self._ledger.progress()
 
-        The two can differ because the estimate is based on the fastest learner, whereas with a quorum above 1 the
-        global step advances at the speed of a slower learner.
-        """
-        if self._run_spec.num_epochs is not None and not any(one.num_unread for one in self.coverage()):
-            self._run_spec.estimated_steps = max(global_step, 1)
+    def share_of_step(self, learner_id: int) -> float:
+        """Return what one step of a learner adds to :meth:`progress`."""
+        return self._ledger.share_of_step(learner_id)
+
+    @property
+    def num_readers(self) -> int:
+        """The number of learners that have joined with a dataset."""
+        return len(self._ledger.state.readers)
 
     def warn_if_unread(self) -> None:
         """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""
@@ -351,15 +345,6 @@ class Distribution:
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
         _record_merge(self._ledger, merge)
-
-    def _measure_progress(self) -> None:
-        if self._run_spec.num_epochs is not None:
-            self.progress = self._ledger.progress()
-
-    def _estimate_length(self, rounds: Rounds, global_step: int) -> None:
-        """Estimate ``total_steps`` of an epoch-based run from the learners that are currently training."""
-        step = max(global_step, rounds.outer_step, *(version.outer_step for version in rounds.current))
-        self._run_spec.estimated_steps = max(step + self._ledger.steps_left(rounds.members), 1)
 
     def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
         """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""

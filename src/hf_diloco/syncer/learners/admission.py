@@ -4,7 +4,7 @@
 |---|---|
 | The version, the model, the length or the order of the data | The learner is refused. |
 | The peak learning rate or the weight decay | It adopts the run's value if a factor can achieve that. A warning. |
-| The optimizer, the scheduler or the warm-up | A warning |
+| The optimizer, the scheduler, its values or the warm-up | A warning |
 | The number of steps that its epochs take | Its schedule is stretched to that of the run. |
 | The batch size or the number of ranks | Nothing |
 """
@@ -23,6 +23,8 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
 from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
+
+_CURVE_TOLERANCE = 0.02  # of the peak rate
 
 
 class Difference(NamedTuple):
@@ -62,6 +64,8 @@ def _compare_training(own: TrainingSpec, shared: TrainingSpec) -> Admission:
         differences.append(Difference("optimizer", own.optimizer, shared.optimizer))
     if own.scheduler != shared.scheduler:
         differences.append(Difference("learning rate schedule", own.scheduler or "none", shared.scheduler or "none"))
+    elif own.curve and shared.curve:
+        differences += _compare_curves(own, shared)
     if not _has_same_warmup(own, shared):
         differences.append(Difference("warm-up", f"{own.warmup_steps} steps", f"{shared.warmup_steps} steps"))
 
@@ -77,6 +81,16 @@ def _compare_training(own: TrainingSpec, shared: TrainingSpec) -> Admission:
     rate_factor = adopt("peak learning rate", own.peak_rates, shared.peak_rates, is_scalable=are_peaks_known)
     decay_factor = adopt("weight decay", own.weight_decays, shared.weight_decays, is_scalable=own.is_decay_scalable)
     return Admission(None, Schedule(rate_factor, decay_factor), tuple(differences))
+
+
+def _compare_curves(own: TrainingSpec, shared: TrainingSpec) -> list[Difference]:
+    """Compare two schedules of the same kind by their values, which their options change."""
+    if own.decay_steps != shared.decay_steps:
+        return [Difference("final decay", f"{own.decay_steps} steps", f"{shared.decay_steps} steps")]
+    if all(abs(one - other) <= _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
+        return []
+    own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
+    return [Difference("learning rate schedule", f"{own_values} of the peak", shared_values)]
 
 
 def _has_same_warmup(own: TrainingSpec, shared: TrainingSpec) -> bool:

@@ -1,16 +1,18 @@
-"""Measures the progress of a run, which drives the learners' schedules, the progress bar and the end of training."""
+"""Shares the progress of a run with its learners, whose schedules and last steps follow from it."""
 
 from __future__ import annotations
 
-import math
 from collections import deque
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import TypeVar
 
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import FINISHED, Connection
+from hf_diloco.protocol.syncer.member_states import FINISHED, Connection, Event, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
@@ -20,20 +22,30 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.admission import Admission, change_warning, difference_warning, stretch_of
+from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.accounting import Ledger
 
 _MAX_WARNINGS = 1000
+_Report = TypeVar("_Report", ms.Hello, ms.Progress)
 
 
 class SharedProgress:
     """Keeps the learners on the run's schedule.
 
-    The progress is the global step, the examples or the tokens, depending on the unit of the run's length. Examples and
-    tokens count while they are merged or a connected learner holds them, so lost work is trained again.
+    A learner has trained *apart* from the run if the others continued or were stopped while it was cut off. Its clock
+    is then set back to that of the run, and its tokens enter the progress gradually. If all were cut off together, as
+    when the syncer dies, the run continues from where they have got.
     """
 
     def __init__(
-        self, run_spec: RunSpec, rounds: Rounds, ledger: Ledger, data: Distribution, links: SyncerLinks, tape: Tape
+        self,
+        run_spec: RunSpec,
+        rounds: Rounds,
+        ledger: Ledger,
+        data: Distribution,
+        links: SyncerLinks,
+        tape: Tape,
+        missed_stop: Iterable[int] = (),
     ) -> None:
         self._run_spec = run_spec
         self._rounds = rounds
@@ -42,24 +54,16 @@ class SharedProgress:
         self._links = links
         self._tape = tape
         self._schedules = Schedules(run_spec.config, rounds.members)
+        self._measure = Measure(run_spec, rounds, ledger, data, time.monotonic())
+        self._missed_stop = set(missed_stop)
+        self._apart: set[int] = set()  # before their current connection
+        self._reported_tokens: dict[int, int] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
         self._warned: deque[tuple[str, str]] = deque(maxlen=_MAX_WARNINGS)  # with the process, which may reconnect
 
     def share(self, now: float) -> float:
         """Return the share of the run that is done, from 0 to 1."""
-        if self._run_spec.num_epochs is not None:
-            return self._data.progress
-        if self._run_spec.length.unit is Unit.STEPS:
-            return min(self._rounds.outer_step / self._run_spec.last_step, 1.0)
-        return self._share_of_tokens(now)
-
-    def _share_of_tokens(self, now: float) -> float:
-        if self._run_spec.config.total_tokens is None:
-            return 0.0
-        members = self._rounds.members
-        holders = members.linked(set(members)) | members.may_return(now)
-        pending = sum(account.tokens_pending for who, account in self._ledger.accounts.items() if who in holders)
-        return min((self._ledger.tokens_merged + pending) / self._run_spec.config.total_tokens, 1.0)
+        return self._measure.share(now)
 
     def completion(self, member: Member, now: float) -> float:
         """Return the share of the run that is complete, now that a learner has finished."""
@@ -94,7 +98,45 @@ class SharedProgress:
             schedule, at_step = hello.schedule
             self._tape.record(events.Scheduled(learner_id=learner_id, schedule=schedule, at_step=at_step))
         adaptation = adaptation._replace(stretch=stretch_of(self._run_spec, hello))
-        self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, self._share_of_tokens(now), now))
+        position = self._measure.position([], 0.0, now)
+        self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, position))
+        self._check_apart(learner_id, hello, now)
+
+    def _check_apart(self, learner_id: int, hello: ms.Hello, now: float) -> None:
+        config, members = self._run_spec.config, self._rounds.members
+        self._reported_tokens.pop(learner_id, None)
+        others = [one for one in self._rounds.members.working if one.steps and one.learner_id != learner_id]
+        have_continued = any(now > other.linked_at + config.link_timeout_seconds for other in others)
+        own_step = (
+            hello.saved_work.global_step if hello.saved_work and hello.continues_checkpoint else hello.global_step
+        )
+        if not own_step or not (have_continued or learner_id in self._missed_stop):
+            return
+        self._apart.add(learner_id)
+        # With a quorum above 1, the fastest learners are always ahead of the outer step.
+        run_step = max([self._rounds.outer_step, *(member.global_step for member in members.values())])
+        if self._run_spec.length.unit is Unit.STEPS and own_step > run_step + config.sync_every:
+            self._schedules.set_back(learner_id, own_step - run_step)
+            self._tape.warn(
+                f"Learner {learner_id} trained to step {own_step:,} while it was cut off from the run, which continues "
+                f"from step {run_step:,}.",
+                [learner_id],
+            )
+
+    def on_run_clock(self, learner_id: int, message: _Report) -> _Report:
+        """Return a message with the run's step in place of that of a learner which has yet to set its clock back."""
+        if self._schedules.is_ahead(learner_id):
+            return replace(message, global_step=min(message.global_step, self._rounds.outer_step))
+        return message
+
+    def missed_stop(self) -> list[int]:
+        """Return the learners that may train on by themselves, although the others have been stopped."""
+        members = self._rounds.members
+        expected = {who for who, member in members.items() if member.connection is not Connection.LEFT}
+        stopped = {who for who in expected if self._ledger.account(who).has_ended}
+        if members.suspended_until is not None and stopped:
+            return sorted(expected - stopped)
+        return sorted(self._missed_stop & expected)
 
     def _sets_training(self, learner_id: int, hello: ms.Hello, run_key: str) -> bool:
         """Make a learner's optimizer settings those of the run if it begins a new stage, and return whether it does.
@@ -114,42 +156,63 @@ class SharedProgress:
         """Forget a learner that has disconnected."""
         self._schedules.forget(learner_id)
         self._ended_early.discard(learner_id)
+        self._apart.discard(learner_id)
 
     def acknowledge(self, learner_id: int, message: ms.ScheduleApplied) -> None:
         """Record the schedule that a learner now follows."""
         self._tape.record(events.Scheduled(learner_id=learner_id, schedule=message.schedule, at_step=message.at_step))
         self._schedules.acknowledge(learner_id, message)
 
-    def review(self, learner_id: int) -> None:
-        """Update a learner's schedule and the estimated length of the run after a report of its progress."""
+    def review(self, learner_id: int, report: ms.Progress) -> None:
+        """Update the progress and the schedules after a learner's report."""
         if self._rounds.phase is not RunPhase.TRAINING:
             return
         now = time.monotonic()
-        share = self._share_of_tokens(now)
-        self._send(learner_id, self._schedules.review(learner_id, share, now))
-        self._announce(now)
-        self._warn_of_early_end(self._rounds.members[learner_id], now)
-        total_tokens = self._run_spec.config.total_tokens
-        if total_tokens and (tokens_per_step := self._schedules.tokens_per_global_step(now)):
-            self._set_steps_left(math.ceil((1 - share) * total_tokens / tokens_per_step))
+        member, working = self._rounds.members[learner_id], self._rounds.members.working
+        self._count(learner_id, report.tokens, now)
+        self._measure.estimate(working, now)
+        position = self._measure.position(working, member.step_seconds, now)
+        if report.expects_end and not position.has_step_left:
+            self._stop(member, "the run has trained its tokens")
+        else:
+            self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=report.expects_end))
+        self.announce()
+        self._warn_of_early_end(member, now)
 
-    def _announce(self, now: float) -> None:
-        share = self.share(now)
-        if paused := self._schedules.take_paused(share, now):
-            outer_step = max(version.outer_step for version in self._rounds.current)
-            self._links.send(paused, ms.RunAdvanced(outer_step=outer_step, progress=share))
+    def _count(self, learner_id: int, num_tokens: int, now: float) -> None:
+        if learner_id in self._reported_tokens:
+            self._measure.advance(max(num_tokens - self._reported_tokens[learner_id], 0), now)
+        elif learner_id not in self._apart:
+            self._measure.advance(num_tokens, now)
+        self._reported_tokens[learner_id] = num_tokens
+        if not self._schedules.is_ahead(learner_id):
+            self._missed_stop.discard(learner_id)
+
+    def _stop(self, member: Member, reason: str) -> None:
+        if member.instruction is Instruction.TRAIN:
+            member.transition(Event.STOP_SENT)
+            self._links.send([member.learner_id], ms.Stop(reason=reason))
+
+    def announce(self) -> None:
+        """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""
+        now = time.monotonic()
+        for member in self._schedules.take_paused(self.share(now), now):
+            working = self._rounds.members.working if member.steps else []
+            position = self._measure.position(working, member.step_seconds, now)
+            merged_at = max(version.outer_step for version in self._rounds.current) if member.steps else 0
+            if position.progress or merged_at:
+                self._send(member.learner_id, self._schedules.announce(member, position, merged_at))
 
     def end(self, checkpoint_step: int) -> None:
-        """Replace the estimated last step of a run that has trained its tokens with the actual one.
+        """Replace the estimated last step of a run that has trained its tokens or epochs with the actual one.
 
         The final merges are numbered after the last step. If the latest checkpoint already has their number, the run
         ends there, because the final checkpoint must not sort before another.
         """
-        if self._share_of_tokens(time.monotonic()) >= 1 - LENGTH_TOLERANCE:
-            self._set_steps_left(-1 if checkpoint_step < self._rounds.outer_step else 0)
-
-    def _set_steps_left(self, num_steps: int) -> None:
-        self._run_spec.estimated_steps = max(self._rounds.outer_step + num_steps, 1)
+        unit, outer_step = self._run_spec.length.unit, self._rounds.outer_step
+        has_epochs = unit is Unit.EPOCHS and not any(one.num_unread for one in self._data.coverage())
+        if has_epochs or (unit is Unit.TOKENS and self.share(time.monotonic()) >= 1 - LENGTH_TOLERANCE):
+            self._run_spec.estimated_steps = max(outer_step - 1 if checkpoint_step < outer_step else outer_step, 1)
 
     def _warn_of_early_end(self, member: Member, now: float) -> None:
         if member.activity not in FINISHED or member.learner_id in self._ended_early:

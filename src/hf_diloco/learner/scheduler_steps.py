@@ -1,0 +1,48 @@
+"""Converts the progress of a run by epochs or tokens into a step of the script's scheduler.
+
+``phases`` are the steps of the warm-up and of the final decay, or 0 for one that is a share of the run. A phase that is
+given in steps takes that many global steps, as it does under DDP. The rest of the schedule makes up the difference.
+"""
+
+from __future__ import annotations
+
+import math
+
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.schedule import Schedule
+
+
+def step_by_tokens(schedule: Schedule, total: int, global_step: int, phases: tuple[int, int]) -> int:
+    """Return the step of a scheduler of ``total`` steps."""
+    return min(_with_phases(round(schedule.progress * total), total, schedule, global_step, phases), total - 1)
+
+
+def step_by_epochs(
+    schedule: Schedule, own: DataSpec, num_read: int, limit: int, global_step: int, phases: tuple[int, int]
+) -> int:
+    """Return the step of a scheduler that was built for reading ``limit`` positions in the batches of ``own``.
+
+    The only learner of a run is sent no progress. It uses ``num_read``, and so has exactly the rates of plain training.
+    """
+    step = own.steps_until(round(schedule.progress * limit) or num_read)
+    total = own.steps_until(limit)
+    if schedule.progress or global_step < step:  # the only learner repeats the rates of the steps that it has lost
+        step = _with_phases(step, total, schedule, global_step, phases)
+    return max(min(step, total - 1), 0)
+
+
+def _with_phases(step: int, total: int, schedule: Schedule, global_step: int, phases: tuple[int, int]) -> int:
+    warmup_steps, decay_steps = phases
+    if not any(phases) or step >= total:
+        return step
+    if global_step <= warmup_steps:
+        return global_step
+    if decay_steps and schedule.decay_share:  # the rate is constant between the two phases
+        share_left = min((1 - schedule.progress) / schedule.decay_share, 1)
+        return total - round(share_left * decay_steps)
+    rate = step / global_step  # steps of the scheduler per global step
+    warmed_up_at, decays_at = rate * warmup_steps, total - rate * decay_steps
+    if step >= decays_at:
+        return total - math.ceil((total - step) / rate)
+    num_stable = total - warmup_steps - decay_steps
+    return warmup_steps + int((step - warmed_up_at) * num_stable / (decays_at - warmed_up_at))

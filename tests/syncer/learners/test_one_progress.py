@@ -1,0 +1,97 @@
+"""Tests in virtual time that all learners follow the run's progress, whoever is cut off or slow."""
+
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+from simulate.test_virtual_run import Counting
+
+from hf_diloco import SyncerConfig
+from hf_diloco.learner.scheduler_steps import step_by_tokens
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.schedule import TrainingSpec
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+
+pytestmark = pytest.mark.fast
+
+
+class Recording(Counting):
+    """Records the scheduler's step and the schedule of each step, which has 10 tokens."""
+
+    schedule = None
+
+    def __init__(self):
+        super().__init__()
+        self.steps, self.schedules = [], []
+
+    def begin_step(self, global_step):
+        self.steps.append(global_step)
+        self.schedules.append(self.schedule)
+
+
+def start(*step_seconds, data=None, start_seconds=(), **settings):
+    config = SyncerConfig(num_fragments=1, sync_every=8, wire_format="fp32", **settings)
+    models = [Recording() for _ in step_seconds]
+    speeds = [Speed(step_seconds=seconds) for seconds in step_seconds]
+    return models, VirtualRun(config, models, speeds, data=data, start_seconds=start_seconds)
+
+
+def finish(run):
+    run.run(until=2000)
+    assert run.is_over
+
+
+def largest_rise(values):
+    return max(after - before for before, after in pairwise(values))
+
+
+@pytest.mark.parametrize("away_seconds", [15, 60], ids=["still training", "at its last step"])
+def test_clock_of_a_learner_that_was_cut_off_does_not_become_the_runs(away_seconds):
+    (connected, _), run = start(1.0, 0.25, total_steps=160)
+    run.at(10, lambda: run.cut(1, away_seconds))
+    finish(run)
+    assert largest_rise(connected.steps) <= 9
+    assert connected.steps[-1] >= 150
+
+
+def test_only_learner_keeps_its_clock_after_an_outage():
+    (model,), run = start(1.0, total_steps=80)
+    run.at(20, lambda: run.cut(0, 40))
+    finish(run)
+    assert model.steps == [*range(80)]
+
+
+@pytest.mark.parametrize(("away_seconds", "max_tokens"), [(20, 2020), (90, 2500)])
+def test_tokens_of_an_outage_enter_the_progress_without_a_jump(away_seconds, max_tokens):
+    (connected, _), run = start(1.0, 1.0, total_tokens=2000)
+    run.at(15, lambda: run.cut(1, away_seconds))
+    finish(run)
+    assert largest_rise([*(schedule.progress for schedule in connected.schedules), 1]) < 0.05
+    assert 1980 <= run.syncer.ledger.tokens_merged <= max_tokens
+
+
+def test_learner_that_has_guessed_the_end_continues_when_the_syncer_returns():
+    _, run = start(1.0, 1.0, total_tokens=1000)
+    run.at(10, lambda: (run.cut(0, 100), run.crash(1, 1e6)))
+    finish(run)
+    assert run.syncer.ledger.tokens_merged == pytest.approx(1000, abs=10)
+
+
+def test_final_decay_takes_its_steps_on_fewer_learners():
+    (model, _), run = start(1.0, 1.0, total_tokens=1200)
+    run.run_spec.hello = replace(run.run_spec.hello, training=TrainingSpec(decay_steps=20))
+    run.at(35, lambda: run.crash(1, 1e6))
+    finish(run)
+    steps = [step_by_tokens(one, 500, step, (0, 20)) for one, step in zip(model.schedules, model.steps, strict=True)]
+    assert steps[-21:] == [480, *range(480, 500)]
+
+
+def test_schedule_by_epochs_follows_the_data_of_all_learners():
+    data = DataSpec("data", "random", 800, 4, num_epochs=1)
+    (fast, slow, late), run = start(1.0, 2.0, 1.0, data=data, start_seconds=(0, 0, 40))
+    finish(run)
+    assert fast.steps[0] == slow.steps[0] == 0
+    assert late.steps[0] == pytest.approx(60, abs=3)
+    assert all(190 <= model.steps[-1] < 200 for model in (fast, slow, late))
+    assert run.run_spec.last_step == pytest.approx(len(fast.steps), abs=2)
+    assert run.run_spec.config.total_steps == 200, "the estimate does not overwrite the setting"
