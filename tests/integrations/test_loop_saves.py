@@ -224,3 +224,20 @@ def test_launcher_learns_of_a_local_checkpoint_that_is_saved_as_the_result(run, 
     assert [event[1] for event in reports if event[0] is lifecycle.EventKind.SAVED_LOCAL] == [
         str(tmp_path / "first-model")
     ]
+
+
+@pytest.mark.parametrize("saves_average", [True, False])
+def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tmp_path, capsys, saves_average):
+    run, out, scripted.run_key = run(), tmp_path / "out", "a/0/3"
+    saved = []
+    for learner_id, scripted.starts_at in enumerate([0, 16]):
+        epochs(script := start(run, learner_id))
+        layer = script.model[2]
+        if saves_average:
+            torch.nn.init.constant_(layer.weight, learner_id)
+        script.accelerator.save_model(layer, out, safe_serialization=False)
+        saved.append(layer.state_dict())
+        detach(script)
+        assert ("(EMA), it covers only 2 steps" in capsys.readouterr().err) == bool(learner_id)
+    torch.testing.assert_close(torch.load(out / "pytorch_model.bin"), saved[0])
+    assert (out / "learner-1").exists() == saves_average, "an identical model is not stored twice"

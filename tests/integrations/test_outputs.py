@@ -182,6 +182,26 @@ def test_editing_index_file_preserves_model_shards(tmp_path, scripted):
     assert_same(type(trainer.model).from_pretrained(tmp_path / "out").state_dict(), trainer.model.state_dict())
 
 
+def test_trainer_that_trained_longest_keeps_its_result(tmp_path, scripted):
+    scripted.run_key = "a/0/3"
+    for learner_id, scripted.starts_at in enumerate([4, 0, 5]):
+        trainer = make_trainer(tmp_path, DiLoCoCallback(plugin(learner_id)))
+        trainer.train()
+        Path(trainer.args.output_dir, "average.txt").write_text(str(learner_id))
+        trainer.save_model()
+    assert (tmp_path / "out" / "average.txt").read_text() == "1"
+
+
+def test_copies_of_a_model_can_be_guarded(tmp_path):
+    model = make_model()
+    for num_steps in (9, 2):
+        result = Result(True, joined_at=0.0, num_steps=num_steps)
+        guard = SaveGuard(model, 0, lambda result=result: result, is_writer=True, with_copies=True)
+        make_model(num_steps).save_pretrained(tmp_path)
+        guard.close()
+    assert_same(weights(tmp_path), make_model(9).state_dict())
+
+
 def test_weight_files_saved_one_by_one_are_all_kept(tmp_path):
     names = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors", "model.safetensors"]
     for name in names:

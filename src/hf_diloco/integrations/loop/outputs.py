@@ -33,7 +33,9 @@ class LoopOutputs:
         models = nn.ModuleList(accelerator._models)
         self._run_result = result
         self._has_loaded_local = False
-        self.guard = SaveGuard(models, learner_id, self._result, is_writer=accelerator.is_main_process)
+        self.guard = SaveGuard(
+            models, learner_id, self._result, is_writer=accelerator.is_main_process, with_copies=True
+        )
         self._names = {_plain_name(name) for model in models for name, _ in model.named_parameters()}
         self._saver = os.getpid(), threading.get_ident()  # not a dataloader worker
         hooks.callback(self.guard.close)

@@ -28,6 +28,7 @@ from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
+from hf_diloco.integrations.shared.results import Result
 from hf_diloco.processes.target import LOOP_ATTACHED
 
 
@@ -108,7 +109,7 @@ class AttachedTraining:
         self.num_ranks = accelerator.num_processes
         self.num_updates = (loaded or {}).get("num_updates", 0) + num_updates
         self._hooks = Hooks()
-        self.outputs = LoopOutputs(accelerator, plugin.learner_id, member.result, self._hooks)
+        self.outputs = LoopOutputs(accelerator, plugin.learner_id, self._result, self._hooks)
         self._accelerator = accelerator
         self._reading = reading
         self._schedule = LoopSchedule(schedulers, member, accelerator)
@@ -118,6 +119,8 @@ class AttachedTraining:
         self._loss: torch.Tensor | None = None
         self._depth = 0  # nesting depth of backward and step calls
         self._num_passes = 0
+        self._num_trained = 0  # updates that this process has contributed to the run
+        self._num_missed = member.learner.global_step if loaded is None else 0  # steps of the run
         self._num_batches = 0  # of the current update
         self._num_unscheduled = 0  # batches in the update not yet reported to the schedule
         self._has_trained = self.has_stepped = self._uses_backward = False
@@ -254,6 +257,9 @@ class AttachedTraining:
         self.session.close()
         self._hooks.close()
 
+    def _result(self) -> Result:
+        return self.member.result()._replace(num_steps=self._num_trained)
+
     def _announce(self, length: Length) -> None:
         member = self.session.member
         what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self.contract.planned_updates} steps"
@@ -275,6 +281,7 @@ class AttachedTraining:
         self._mark_trained()
         self.has_stepped = True
         if self._accelerator.sync_gradients:
+            self._num_trained += 1
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
             if may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
                 self._step()
@@ -311,6 +318,12 @@ class AttachedTraining:
             self.session.close()
         self._after_run = AfterRun(self.session.setup, self._hooks)
         _announce_later_training(self._after_run.inner)
+        if self._num_missed and self._accelerator.is_main_process:
+            say(
+                f"this learner joined at step {self._num_missed} without a checkpoint. If the script keeps a moving "
+                f"average of the weights (EMA), it covers only {self._num_trained} steps. Use that of the learner that "
+                "trained longest, which a shared output directory keeps, or RUN_DIR/model."
+            )
 
     def _raise_deferred(self) -> None:
         error = self._error

@@ -41,13 +41,18 @@ class Result(NamedTuple):
     step: int = 0  # of the run
     score: float | None = None  # of a global model that was chosen by evaluation; lower is better
     run_key: str = ""  # see `Welcome.run_key`
+    num_steps: int = 0  # that this process has trained
 
     @property
     def priority(self) -> Priority:
-        """The overwrite priority. The best evaluated global model ranks highest, and local models rank lowest."""
+        """The overwrite priority. The best evaluated global model ranks highest, and local models rank lowest.
+
+        After the run, the process that has trained longest wins. A script may save what it has computed from its own
+        steps, such as a moving average of the weights, which is barely trained in a learner that has just restarted.
+        """
         if not self.is_global:
             return 1, self.step
-        return (2, 0) if self.score is None else (3, -self.score)
+        return (2, self.num_steps) if self.score is None else (3, -self.score)
 
 
 class _Entry(msgspec.Struct):
@@ -93,7 +98,7 @@ def publish(
         copy: The function used to copy each file.
 
     Returns:
-        The paths that were skipped because ``target`` already has a higher-priority version of them.
+        The paths that were skipped because ``target`` already has a different version with a higher priority.
     """
     by_directory: dict[Path, list[str]] = {}
     for name in names:
@@ -156,7 +161,7 @@ def _publish_files(
         held = outranking(target, result)
         accepted = [name for name in names if _key(name) not in held]
         for name in accepted:
-            if not (target / name).exists() or not filecmp.cmp(source / name, target / name, shallow=False):
+            if not _is_copy(source / name, target / name):
                 with replacing(target / name) as temporary:
                     copy(source / name, temporary)
         if _is_whole_model(accepted):  # an earlier model's single file would take precedence over shards
@@ -166,7 +171,11 @@ def _publish_files(
         record.update(dict.fromkeys(map(_key, accepted), _Entry(result.priority, _now_ns(target), result.run_key)))
         with replacing(target / RECORD) as temporary:
             temporary.write_bytes(msgspec.json.encode(record))
-    return [name for name in names if _key(name) in held]
+    return [name for name in names if _key(name) in held and not _is_copy(source / name, target / name)]
+
+
+def _is_copy(source: Path, target: Path) -> bool:
+    return target.exists() and filecmp.cmp(source, target, shallow=False)
 
 
 def _is_whole_model(names: list[str]) -> bool:

@@ -55,6 +55,7 @@ class SaveGuard:
         is_writer: Whether this rank writes the model's files.
         own: A directory that only this learner writes to. Files are written to it directly.
         on_saved: A function that is called after each save to ``own``.
+        with_copies: Whether to also guard other models of the same classes, such as a moving average.
     """
 
     def __init__(
@@ -66,8 +67,10 @@ class SaveGuard:
         is_writer: bool,
         own: Path | None = None,
         on_saved: Callable[[], None] = lambda: None,
+        with_copies: bool = False,
     ) -> None:
         self._models = weakref.WeakSet(one for one in model.modules() if hasattr(type(one), "save_pretrained"))
+        self._copy_classes = set(map(type, self._models)) if with_copies else set()
         self._learner_id = learner_id
         self._result = result
         self._is_writer = is_writer
@@ -112,6 +115,9 @@ class SaveGuard:
         """Deactivate the guard. This also happens when the guard is garbage collected. Safe to call more than once."""
         _guards.pop(self, None)
 
+    def _covers(self, saver: object) -> bool:
+        return isinstance(saver, nn.Module) and (saver in self._models or type(saver) in self._copy_classes)
+
     def _owns(self, directory: Any) -> bool:
         return self._own is not None and Path(directory).resolve().is_relative_to(self._own.resolve())
 
@@ -127,9 +133,7 @@ def _save_pretrained(original: Any, *args: Any, **kwargs: Any) -> Any:
         args = (kwargs.pop("save_directory"),)
     if args and not kwargs.get("push_to_hub"):  # the repository is named after the directory
         for guard in reversed(list(_guards)):
-            if guard._owns(args[0]) or (
-                isinstance(original.__self__, nn.Module) and original.__self__ in guard._models
-            ):
+            if guard._owns(args[0]) or guard._covers(original.__self__):
                 return guard.save(
                     lambda directory: original(directory, *args[1:], **kwargs), args[0], on_all_ranks=True
                 )

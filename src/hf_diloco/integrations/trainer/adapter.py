@@ -67,6 +67,7 @@ class TrainerAdapter:
         self._plugin = plugin
         self._distributes = distributes
         self._num_epochs = 0  # that the script asks for, if the data is distributed
+        self._num_steps = 0  # of this train() call
         self._num_tokens_seen = 0  # Trainer's count after the last completed step
         self._evaluations = Evaluations(trainer)
         self._outputs: Outputs | None = None
@@ -104,6 +105,7 @@ class TrainerAdapter:
         saved = saved_position(state)
         self._has_loaded_best = False
         self._ended_with_global = None
+        self._num_steps = 0
         self._num_tokens_seen = state.num_input_tokens_seen
         self._evaluations.reset()
         state.num_train_epochs = self._num_epochs or state.num_train_epochs
@@ -158,6 +160,7 @@ class TrainerAdapter:
         member, state, control = self.member, self.trainer.state, self.trainer.control
         if member is None or member.has_ended:
             return
+        self._num_steps += 1
         self._num_tokens_seen = state.num_input_tokens_seen
         is_last = control.should_training_stop and state.global_step >= state.max_steps
         with self._saving_on_failure():
@@ -227,6 +230,7 @@ class TrainerAdapter:
             uploads=member.learner.uploads,
             step=member.learner.global_step,
             best_score=score,
+            num_steps=self._num_steps,
         )
         self.close()
         self._ended_with_global = is_global

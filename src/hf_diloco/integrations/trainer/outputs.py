@@ -72,7 +72,9 @@ class Outputs:
             on_saved=self.copy_results,
         )
 
-    def end(self, *, is_global: bool, uploads: bool, step: int = 0, best_score: float | None = None) -> None:
+    def end(
+        self, *, is_global: bool, uploads: bool, step: int = 0, best_score: float | None = None, num_steps: int = 0
+    ) -> None:
         """Enable publishing to ``output_dir`` and uploading to the Hub once training has ended.
 
         Args:
@@ -80,10 +82,13 @@ class Outputs:
             uploads: Whether the syncer chose this learner to upload the model.
             step: The global step at which this learner stopped.
             best_score: The score of the model, if it is the best global model that this learner evaluated.
+            num_steps: The number of steps that this process has trained.
         """
         assert self._guard is not None
         self._has_result = True
-        self._result = self._result._replace(is_global=is_global or best_score is not None, step=step, score=best_score)
+        self._result = self._result._replace(
+            is_global=is_global or best_score is not None, step=step, score=best_score, num_steps=num_steps
+        )
         self._guard.training_stopped()
         self._hub.end(self._result, has_finished=is_global, is_chosen=uploads)
         atexit.register(self.copy_results)
