@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import transformers
+from huggingface_hub import ModelCard, PyTorchModelHubMixin
 from torch.utils.data import DataLoader
 from trainers import make_model
 from transformers import AutoTokenizer, BertConfig, BertTokenizer, DataCollatorWithPadding, TrainerCallback
@@ -25,6 +26,29 @@ def export(model, out):
     parameters = ModelParameters(model)
     export_model(parameters.trainable, dict(parameters.constants()), model_files(parameters), out)
     return str(out)
+
+
+class Policy(torch.nn.Linear, PyTorchModelHubMixin):
+    def __init__(self, width: int, dtype: str = "an argument that Transformers would rewrite"):
+        super().__init__(width, 1)
+
+
+@pytest.mark.fast
+def test_model_with_hub_mixin_loads_from_the_export(tmp_path):
+    model = Policy(width=8)
+    model.save_pretrained(tmp_path / "own")
+    loaded = Policy.from_pretrained(export(model, tmp_path / "model"))
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+    assert (tmp_path / "model" / "config.json").read_text() == (tmp_path / "own" / "config.json").read_text()
+    assert ModelCard.load(tmp_path / "model" / "README.md").data.library_name == "pytorch"
+
+
+@pytest.mark.fast
+def test_configuration_that_saves_itself_is_exported():
+    class HubMixin(torch.nn.Linear):  # as in LeRobot
+        config = SimpleNamespace(save_pretrained=lambda path: (path / "config.json").write_text('{"type": "act"}'))
+
+    assert model_files(ModelParameters(HubMixin(2, 1)))["config.json"] == b'{"type": "act"}'
 
 
 class RenamesLabels(TrainerCallback):

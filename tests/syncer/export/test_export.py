@@ -188,7 +188,23 @@ def test_existing_model_is_replaced_completely(tmp_path):
     assert_equal(auto_class.from_pretrained(out), model)
 
 
-def test_failed_export_changes_nothing(tmp_path):
+def test_failed_export_keeps_the_earlier_one(tmp_path, monkeypatch):
+    def fill_disk(shapes, save, target, **options):
+        weight_files.write_weights(shapes, save, target, **options)
+        target.write_bytes(target.read_bytes()[:100])
+        raise OSError("No space left on device")
+
+    out = tmp_path / "model"
+    export_model(*parts(tiny("llama untied")[0], tmp_path), out)
+    earlier = {path: path.read_bytes() for path in out.iterdir()}
+    monkeypatch.setattr("hf_diloco.syncer.export.model_directory.write_weights", fill_disk)
+    with pytest.raises(DiLoCoError, match=r"could not be written.*No space left"):
+        export_model(*parts(tiny("gpt2")[0], tmp_path), out)
+    assert {path: path.read_bytes() for path in out.iterdir()} == earlier
+    assert list(tmp_path.iterdir()) == [out]
+
+
+def test_export_below_a_file_is_refused(tmp_path):
     (tmp_path / "file").write_text("kept")
     with pytest.raises(DiLoCoError, match="could not be written"):
         export_model(*parts(tiny("gpt2")[0], tmp_path), tmp_path / "file" / "model")

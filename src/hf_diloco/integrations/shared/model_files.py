@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
+import json
 import logging
 import re
 import tempfile
@@ -87,7 +89,7 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
             model = next((module for module in model.modules() if isinstance(module, PreTrainedModel)), model)
         elif isinstance(model, ModelGroup):
             parts = tuple(_save_part(one, root, name, f"{name}.") for name, one in model.items())
-        elif is_diffusers_model(model):
+        elif is_diffusers_model(model) or _has_hub_mixin(model):
             parts = (_save_part(model, root, "", ""),)
         else:
             _save_config(model, root)
@@ -109,8 +111,29 @@ def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> Mod
     (root / directory).mkdir(exist_ok=True)
     if is_diffusers_model(model):
         return save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
+    if _has_hub_mixin(model):
+        _save_mixin_config(model, root / directory)
+        return ModelPart(directory=directory, prefix=prefix, is_pretrained=False)
     _save_config(model, root / directory)
     return ModelPart(directory=directory, prefix=prefix, adapter_names=adapter_file_names(model))
+
+
+def _has_hub_mixin(model: nn.Module) -> bool:
+    """Return whether a model is saved by the Hub's ``ModelHubMixin``, or by LeRobot's variant of it."""
+    has_mixin = any(kind.__name__ in ("ModelHubMixin", "HubMixin") for kind in type(model).__mro__)
+    return has_mixin and not isinstance(model, PreTrainedModel)
+
+
+def _save_mixin_config(model: Any, directory: Path) -> None:
+    config: Any = getattr(model, "_hub_mixin_config", None)
+    try:
+        if config is not None:
+            values = config if isinstance(config, Mapping) else dataclasses.asdict(config)
+            (directory / "config.json").write_text(json.dumps(values, sort_keys=True, indent=2), encoding="utf-8")
+        elif hasattr(getattr(model, "config", None), "save_pretrained"):
+            model.config.save_pretrained(directory)
+    except TypeError as error:  # the script may never call save_pretrained, which would fail in the same way
+        logger.warning("The exported model will have no config.json: %s", error)
 
 
 def _save_config(model: Any, directory: Path) -> None:
@@ -146,5 +169,5 @@ def _class(model: nn.Module) -> type:
 
 def _base_model(model: nn.Module) -> str | None:
     """Return the Hub id of the base model, or None if it was loaded from a local path."""
-    name = getattr(getattr(model, "config", None), "_name_or_path", None)
+    name = getattr(getattr(model, "config", None), "name_or_path", None)
     return name if name and _HUB_NAME.fullmatch(name) and not Path(name).exists() else None

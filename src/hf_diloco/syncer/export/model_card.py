@@ -47,11 +47,10 @@ def run_facts(
     }
 
 
-def model_card(kind: str, notes: ModelNotes, facts: Mapping[str, Any]) -> str:
+def model_card(kind: str, notes: ModelNotes, facts: Mapping[str, Any], library: str = "transformers") -> str:
     """Render the model card as Markdown from the model's metadata and the output of :func:`run_facts`."""
     is_adapter = notes.adapter_names is not None
-    library = "peft" if is_adapter else "sentence-transformers" if notes.parts else "transformers"
-    lines = ["---", f"library_name: {library}"]
+    lines = ["---", f"library_name: {'peft' if is_adapter else library}"]
     if notes.base_model:
         lines += [f"base_model: {json.dumps(notes.base_model)}"]
         facts = {**facts, "base model": notes.base_model}

@@ -79,7 +79,8 @@ def export_model(
         notices = [_write_part(part, shapes, read, temporary / part.directory) for part in parts]
         architecture = (_read_config(temporary).get("architectures") or ["Model"])[0]
         kind = architecture if notes.adapter_names is None else "Adapter"
-        (temporary / "README.md").write_text(model_card(kind, notes, facts or {}), encoding="utf-8")
+        card = model_card(kind, notes, facts or {}, _library(notes, files))
+        (temporary / "README.md").write_text(card, encoding="utf-8")
         replace_directory(temporary, out)
     except (OSError, SafetensorError) as error:
         raise DiLoCoError(f"The model could not be written to {out}: {error}") from error
@@ -100,6 +101,15 @@ def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
         coverage=saved.facts.coverage,
     )
     return export_model(saved.lazy_tensors(), saved.constants, saved.checkpoint.files, out, facts)
+
+
+def _library(notes: ModelNotes, files: Mapping[str, bytes]) -> str:
+    """Return the Hub's name for the library that loads the exported model."""
+    if "modules.json" in files:
+        return "sentence-transformers"
+    if any(part.weights_name for part in notes.parts):
+        return "diffusers"
+    return "transformers" if "config.json" in files and not notes.parts else "pytorch"
 
 
 def _shapes(tensors: Mapping[str, Tensor]) -> Shapes:
