@@ -188,6 +188,26 @@ def test_one_learner_equals_plain_training(run, accelerator, loop):
     assert coverage(run) == [(SIZE * NUM_EPOCHS, 0, 0)]
 
 
+class RestoresRows(Script):
+    """Trains one row of the embeddings, as textual inversion does."""
+
+    def train_on(self, batch):
+        super().train_on(batch)
+        self.model[0].weight.data[1:] = make_model()[0].weight.data[1:]
+
+
+@pytest.mark.parametrize("loop", [epochs, break_at_last_step, own_iterator])
+def test_last_correction_of_the_weights_is_merged(run, accelerator, loop):
+    run = run(wire_format="fp32")
+    loop(script := RestoresRows(accelerator(run)))
+    if loop is own_iterator:  # only its save shows that this loop has ended
+        script.model.state_dict()
+    assert not attached.loop_of(script.accelerator).training.is_open
+    assert_holds_global(run, script.model)
+    assert torch.equal(script.model[0].weight[1:], make_model()[0].weight[1:])
+    assert coverage(run) == [(SIZE * NUM_EPOCHS, 0, 0)]
+
+
 @pytest.mark.parametrize(
     ("make_scheduler", "accumulation", "expected"),
     [

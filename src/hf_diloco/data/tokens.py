@@ -30,13 +30,14 @@ class _Step:
     downloads: list[Download] = field(default_factory=list)  # counted on an accelerator
 
 
-class _UncopiedHook:
-    """A forward hook that does nothing in a copied or pickled model, which also loads without this package."""
+class UncopiedHook:
+    """A module hook that does nothing in a copied or pickled model, which also loads without this package."""
 
     def __init__(self, hook: Callable[..., None]) -> None:
         self._hook = hook
 
     def __call__(self, *args: Any) -> None:
+        """Call the hook."""
         self._hook(*args)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -76,7 +77,7 @@ class TokenCounter:
     def attach(self) -> None:
         """Register the forward hook that counts tokens. Does nothing if it is already registered."""
         if self._handle is None:
-            self._handle = self._model.register_forward_pre_hook(_UncopiedHook(self._before_forward), with_kwargs=True)
+            self._handle = self._model.register_forward_pre_hook(UncopiedHook(self._before_forward), with_kwargs=True)
 
     def detach(self) -> None:
         """Remove the forward hook that counts tokens. Does nothing if it is not registered."""

@@ -14,9 +14,11 @@ from accelerate import Accelerator
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop.after_run import AfterRun
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS, SET_LENGTH, Contract
+from hf_diloco.integrations.loop.corrections import CorrectionProbe
 from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.models import trained_model
@@ -37,6 +39,8 @@ class AttachedTraining:
 
     Synchronization is deferred until the loop fetches its next batch, so that the script has completed the step. If a
     step may be the last one, it is synchronized immediately, because the script may then evaluate, save or ``break``.
+    If the loop corrects its weights after each step, even that step is held until the script leaves the loop, reads a
+    dataloader or saves. This needs a learner with one rank, because rank 0 may do these things alone.
 
     Args:
         accelerator: The script's accelerator.
@@ -115,6 +119,8 @@ class AttachedTraining:
         self._schedule = LoopSchedule(schedulers, member, accelerator)
         self.contract = Contract(session, self._schedule, scheduled, loaded)
         self._after_run: AfterRun | None = None
+        self._probe = CorrectionProbe(model)
+        self._holds_step = self._watches_state_dict = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._loss: torch.Tensor | None = None
         self._depth = 0  # nesting depth of backward and step calls
@@ -168,6 +174,7 @@ class AttachedTraining:
 
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
+        self._release_step()
         session = self.session
         state = {**session.state_dict(), "num_updates": self.num_updates, "holds_global": self.member.holds_global}
         state["global_step"] += session.num_pending
@@ -211,6 +218,7 @@ class AttachedTraining:
         self._raise_deferred()
         if not self.is_open:
             return
+        self._probe.before_batch()
         if is_fed and not self._uses_backward and any(one.grad is not None for one in self.model.parameters()):
             self._mark_trained()  # by loss.backward()
         self._step()
@@ -226,11 +234,12 @@ class AttachedTraining:
 
     def after_break(self) -> None:
         """Wait for the run to end if the script exited its loop with ``break`` after its last planned step."""
-        if self.is_open and self._is_past_plan and self.has_stepped:
-            try:
+        try:
+            self._release_step()
+            if self.is_open and self._is_past_plan and self.has_stepped:
                 self._finish()
-            except BaseException as error:  # Python ignores exceptions raised while a generator is collected
-                self._error = error
+        except BaseException as error:  # Python ignores exceptions raised while a generator is collected
+            self._error = error
 
     def leave(self, *, permanently: bool) -> None:
         """Send the unmerged steps and disconnect, unless the run has ended."""
@@ -258,6 +267,7 @@ class AttachedTraining:
         self._hooks.close()
 
     def _result(self) -> Result:
+        self._release_step()
         return self.member.result()._replace(num_steps=self._num_trained)
 
     def _announce(self, length: Length) -> None:
@@ -283,9 +293,25 @@ class AttachedTraining:
         if self._accelerator.sync_gradients:
             self._num_trained += 1
             may_be_last = self._is_past_plan or (session.data and session.data.is_at_break)
-            if may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
+            if may_be_last and session.num_pending == 1 and self._probe.has_found_corrections:
+                self._hold_step()
+            elif may_be_last or session.num_pending > 1:  # several updates have passed without a request for a batch
                 self._step()
+            if self.num_ranks == 1:
+                self._probe.after_step(self._num_trained)
         return result
+
+    def _hold_step(self) -> None:
+        self._holds_step = True
+        if not self._watches_state_dict:  # for saves that `LoopOutputs` does not see
+            self._watches_state_dict = True
+            modules: list[Any] = [self.model, *self.model.children()]
+            for module in modules:
+                self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._release_step)).remove)
+
+    def _release_step(self, *_: object) -> None:
+        if self._holds_step and self.is_open:
+            self._step()
 
     def _mark_trained(self) -> None:
         self._has_trained = True
@@ -293,6 +319,7 @@ class AttachedTraining:
             self.session.data.mark_trained()
 
     def _step(self) -> None:
+        self._holds_step = False
         session = self.session
         if not self._has_trained and not session.num_pending:
             return
