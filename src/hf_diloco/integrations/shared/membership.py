@@ -253,6 +253,10 @@ class Membership:
         """Return a ``Result`` for the current parameters, used to decide whether a save may overwrite other files."""
         return Result(self.holds_global, self._joined_at, self.learner.global_step, run_key=self.learner.run_key)
 
+    def count_unless_seen(self, batch: Any) -> None:
+        """Count the tokens of a trained batch if the script has bypassed the model's hooks."""
+        self._counter.count_unless_seen(batch)
+
     def has_peers(self) -> bool:
         """Return whether any other learner has ever joined the run. Must be called on all ranks."""
         return self._ranks.any(isinstance(self.learner, Leader) and self.learner.has_peers)
