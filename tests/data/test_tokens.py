@@ -46,6 +46,27 @@ def test_padding_tokens_are_not_counted(llama):
     assert count(llama, input_ids=IDS, attention_mask=MASK.bool()) == 7
 
 
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [(IDS, 12), (IDS.float(), 3), (torch.ones(2, 3, 8, 8), 2), (torch.ones(2, 3, 8, 8, dtype=torch.uint8), 2)],
+)
+def test_only_token_ids_are_counted_by_position(values, expected):
+    assert count(nn.Identity(), values) == expected
+
+
+@pytest.mark.parametrize(
+    ("batch", "expected"), [({"input_ids": IDS, "attention_mask": MASK}, 7), ([IDS.float(), IDS], 3), (IDS, 12)]
+)
+def test_batch_is_counted_only_if_the_hook_saw_none(batch, expected):
+    counter = TokenCounter(model := nn.Identity())
+    counter.attach()
+    model(torch.ones(100))
+    counter.count_unless_seen(batch)
+    assert counter.take() == 100
+    counter.count_unless_seen(batch)
+    assert counter.take() == expected
+
+
 def test_all_positions_are_counted_without_mask(llama):
     assert count(llama, input_ids=IDS) == 12
     assert count(llama, IDS) == 12
@@ -172,7 +193,7 @@ def test_copy_of_a_model_works_and_is_not_counted(duplicate):
     counter.attach()
     assert b"TokenCounter" not in pickle.dumps(model)
     assert torch.equal(duplicate(model)(torch.ones(3, 2)), model(torch.ones(3, 2)))
-    assert counter.take() == 6
+    assert counter.take() == 3
 
 
 @pytest.mark.parametrize(("ids", "mask"), [("ids", "mask"), ("input_ids", "attention_mask")])

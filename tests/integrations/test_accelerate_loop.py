@@ -452,7 +452,7 @@ def test_gan_with_shared_optimizer_is_supported(start):
             should_continue = diloco.step()
     assert updates == 12
     assert run.has_ended()
-    assert run.account()["tokens_merged"] == 12 * 8 * 4
+    assert run.account()["tokens_merged"] == 12 * 8
     assert not any(map(torch.equal, before, model.parameters()))
     assert all(torch.equal(value, run.model()[name]) for name, value in model.named_parameters())
 

@@ -156,3 +156,24 @@ def test_each_learner_has_its_own_tracker_run(run, accelerator, tmp_path, monkey
     options = {"name": "base-learner-3", "id": "a1-learner-3", "group": "base", "tags": ["x"]}
     assert accelerator.trackers[0].arguments == ("project", str(tmp_path / "learner-3"), options)
     assert accelerator.logging_dir == str(tmp_path)
+
+
+def test_loop_that_calls_forward_counts_its_batches(run, accelerator, scripted):
+    script = Script(accelerator(run()))
+    for batch in script.loader:
+        script.accelerator.backward(script.model.forward(batch).square().mean())
+        script.optimizer.step()
+        script.scheduler.step()
+    assert scripted.instances[0].tokens == [4, 4, 4, 4, 4, 2]
+
+
+@pytest.mark.parametrize("by_hand", [True, False])
+def test_reported_loss_is_the_mean_of_the_accumulated_batches(run, accelerator, scripted, by_hand):
+    script = Script(accelerator(run(), length={"total_steps": 9}, gradient_accumulation_steps=1 if by_hand else 4))
+    for number, batch in enumerate(script.loader, 1):
+        with script.accelerator.accumulate(script.model):
+            loss = 0 * script.model(batch).sum() + number
+            script.accelerator.backward(loss / 4 if by_hand else loss)
+            if not by_hand or number in (4, PER_EPOCH):
+                script.optimizer.step()
+    assert scripted.instances[0].losses == [2.5, 5.5]

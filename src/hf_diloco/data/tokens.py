@@ -70,6 +70,7 @@ class TokenCounter:
         self._main_input = getattr(model, "main_input_name", None) or "input_ids"
         self._handle: RemovableHandle | None = None
         self._step = _Step()
+        self._has_seen_batch = False  # since count_unless_seen()
         self._ended: list[_Step] = []  # not returned yet
         # The latest batch of a compiled pass, paired with the earlier ones. Dynamo would recompile as a list grows.
         self._uncounted: tuple[dict[str, Tensor], Any] | None = None
@@ -84,6 +85,15 @@ class TokenCounter:
         if self._handle is not None:
             self._handle.remove()
             self._handle = None
+
+    def count_unless_seen(self, batch: Any) -> None:
+        """Count a dataloader's batch if the hook has seen none since the last call, as after ``model.forward()``."""
+        self._count_compiled()
+        if not self._has_seen_batch:
+            parts = batch if isinstance(batch, list | tuple) else [batch]
+            inputs = next((part for part in parts if isinstance(part, Tensor | Mapping)), {})
+            self._count({self._main_input: inputs} if isinstance(inputs, Tensor) else inputs)
+        self._has_seen_batch = False
 
     def end_step(self, *, wait: bool = False) -> Count:
         """Mark the end of an optimizer step and return the available counts, or all of them if ``wait`` is set."""
@@ -142,12 +152,13 @@ class TokenCounter:
             self._count(inputs)
 
     def _count(self, inputs: Mapping[str, Any]) -> None:
+        self._has_seen_batch |= self._num_samples(inputs) > 0
         if self.on_inputs is not None:
             self.on_inputs(inputs)
         mask, ids, embeddings = (inputs.get(name) for name in ("attention_mask", "input_ids", "inputs_embeds"))
         if isinstance(mask, Tensor) and mask.dim() == 2:
             self._add(mask.sum(dtype=torch.int64))
-        elif isinstance(ids, Tensor):
+        elif isinstance(ids, Tensor) and _holds_token_ids(ids):
             self._step.tokens += ids.numel()
         elif isinstance(embeddings, Tensor):
             self._step.tokens += embeddings[..., 0].numel()
@@ -173,6 +184,11 @@ class TokenCounter:
             self._step.tokens += int(tokens)
         else:
             self._step.downloads.append(Download(tokens))
+
+
+def _holds_token_ids(values: Tensor) -> bool:
+    """Return whether an input is text. One that is passed by position may also hold images, audio or features."""
+    return not (values.is_floating_point() or values.is_complex()) and values.dim() <= 3
 
 
 def _masks_of_parts(inputs: Mapping[str, Any]) -> list[Tensor]:

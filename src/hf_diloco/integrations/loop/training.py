@@ -122,7 +122,8 @@ class AttachedTraining:
         self._probe = CorrectionProbe(model)
         self._holds_step = self._watches_state_dict = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
-        self._loss: torch.Tensor | None = None
+        self._batch: Any = None  # the latest one from the training dataloader
+        self._losses: dict[int, torch.Tensor] = {}  # by batch of the current update
         self._depth = 0  # nesting depth of backward and step calls
         self._num_passes = 0
         self._num_trained = 0  # updates that this process has contributed to the run
@@ -191,6 +192,7 @@ class AttachedTraining:
         elif self.is_open:
             for batch in data.batches(num_skipped + number) if data else islice(own_batches(), number, None):
                 number += 1
+                self._batch = batch
                 yield batch
                 if not self.is_open:
                     break
@@ -209,7 +211,8 @@ class AttachedTraining:
             return self._after_run.backward(backward)
         self._uses_backward = True
         self._mark_trained()
-        self._loss = loss.detach() if torch.is_tensor(loss) else None
+        if torch.is_tensor(loss):
+            self._losses[self._num_batches] = loss.detach().float().mean()
         with self._inside():
             return backward()
 
@@ -327,16 +330,28 @@ class AttachedTraining:
         self._has_trained = False
         self.has_stepped = True
         self._num_batches += 1
+        if self.num_ranks == 1:  # with more, a loop that bypasses the model's hooks also bypasses DDP and FSDP
+            self.member.count_unless_seen(self._batch)
+        loss = self._loss_of_update() if is_update else None
         if is_update:
             self._num_unscheduled = self._num_batches
         if is_update or getattr(session.setup.optimizer, "step_was_skipped", False):
             self._num_batches = 0
+            self._losses.clear()
         try:
-            continues = session.step(self._loss if is_update else None)
+            continues = session.step(loss)
         except UnsupportedError as error:  # no tokens are counted, or a frozen parameter became trainable
             reject(str(error))
         if not continues or (not session.member.is_by_epochs and self._is_past_plan):
             self._finish()
+
+    def _loss_of_update(self) -> float | torch.Tensor | None:
+        """Return the mean loss of the update's batches. A loop that accumulates by hand has divided each of them."""
+        if not self._losses:
+            return None
+        num_batches = len(self._losses)
+        divisor = max(num_batches // int(self._accelerator.gradient_accumulation_steps), self._schedule.accumulation)
+        return sum(self._losses.values()) * divisor / num_batches
 
     def _finish(self) -> None:
         try:
