@@ -2,6 +2,7 @@
 
 import copy
 import functools
+from dataclasses import replace
 
 import pytest
 import torch
@@ -22,7 +23,9 @@ from transformers import get_scheduler, get_wsd_schedule
 
 from hf_diloco import DiLoCoPlugin
 from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop.length import Length, inferred_length
 from hf_diloco.integrations.loop.schedule import fixed_phases
+from hf_diloco.integrations.shared.membership import Membership
 
 __all__ = ["accelerator"]
 
@@ -177,3 +180,35 @@ def test_reported_loss_is_the_mean_of_the_accumulated_batches(run, accelerator, 
             if not by_hand or number in (4, PER_EPOCH):
                 script.optimizer.step()
     assert scripted.instances[0].losses == [2.5, 5.5]
+
+
+@pytest.mark.parametrize(
+    ("options", "num_steps", "accumulation", "expected"),
+    [
+        ("--max_train_steps 60", 60, 1, Length(60)),
+        ("--max_train_steps=30 --num_epochs 10", 60, 2, Length(30)),  # the scheduler counts batches
+        ("--num_epochs 4", 24, 2, Length(12, 4)),  # likewise
+        ("--num_epochs 4", 24, 4, Length(8, 4)),
+        ("--num_epochs 8", 24, 2, Length(24, 8)),
+        ("--num-train-epochs 20", 60, 2, Length(60, 20)),
+        ("--save_steps 60 --max_steps 7 --epochs 10.5", 60, 1, Length(60, 10, may_be_steps=True)),
+        ("", 66, 1, Length(66, 11)),
+        ("", 30, 1, Length(30, 5)),
+    ],
+)
+def test_options_of_the_script_settle_the_length(accelerator, monkeypatch, options, num_steps, accumulation, expected):
+    monkeypatch.setattr("sys.argv", ["train.py", *options.split()])
+    script = Script(accelerator(gradient_accumulation_steps=accumulation), lambda one: linear(one, num_steps))
+    assert inferred_length(script.accelerator, script.loader, [script.scheduler]) == replace(expected, is_inferred=True)
+
+
+@pytest.mark.parametrize(
+    ("has_peers", "length"), [(True, None), (False, None), (True, {"total_steps": 60}), (True, {"epochs": 10})]
+)
+def test_doubtful_unit_is_asked_for_before_training(run, accelerator, capsys, monkeypatch, has_peers, length):
+    monkeypatch.setattr(Membership, "has_peers", lambda _: has_peers)
+    script = Script(accelerator(run(), length=length), functools.partial(linear, num_steps=60))
+    if has_peers and not length:
+        assert_rejected(capsys, lambda: next(iter(script.loader)), "`--total-steps 60` if each learner")
+    else:
+        assert len(next(iter(script.loader))) == 4

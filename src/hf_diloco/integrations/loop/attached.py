@@ -250,6 +250,7 @@ class AttachedLoop:
             self._is_joining = False
         self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
+        self.training.contract.check_start()
         return True
 
     def _check_step(self, optimizer: Any) -> None:

@@ -59,6 +59,17 @@ class Contract:
         self._last_pass = 0
         self._has_loaded = self.is_broken = False
 
+    def check_start(self) -> None:
+        """Ask for the unit of a new run's length if it is in doubt. With one learner, both units mean the same."""
+        length = self._session.setup.length
+        if length.may_be_steps and self.is_inferred and self.starts_with_run and self._session.member.has_peers():
+            self._reject(
+                f"the scheduler is built for {length.total_steps} steps, which may or may not mean {length.num_epochs} "
+                f"epochs. Start a new run with `--total-steps {length.total_steps}` if each learner should take that "
+                f"many steps, or with `--epochs {length.num_epochs}` if the learners should share the epochs. "
+                + SET_LENGTH
+            )
+
     def check_step(self, pass_number: int, reading: list[Any]) -> None:
         """Check an optimizer step before it is taken. ``reading`` holds the dataloaders that are being read."""
         self._num_passes += pass_number != self._last_pass

@@ -5,6 +5,10 @@ PyTorch's `OneCycleLR`. If that number equals a whole number of passes over the 
 epochs. For example, 3,000 steps with a dataloader of 1,000 batches become three epochs, which the learners share.
 Any other number makes a run of that many steps.
 
+The number can have other readings: a budget of steps may be a whole number of passes by chance, and many diffusers
+scripts count batches instead of optimizer steps. If an option of the script, such as `--max_train_steps` or
+`--num_epochs`, has the value of one of these readings, that reading is used.
+
 The length (`T_max` or `total_iters`) of PyTorch's `CosineAnnealingLR`, `PolynomialLR`, or a `LinearLR` that decays
 to 0, could mean steps or epochs. hf-diloco therefore uses that length only if it equals the number of steps in a
 whole number of passes over the dataloader.
@@ -13,8 +17,10 @@ whole number of passes over the dataloader.
 from __future__ import annotations
 
 import math
+import re
+import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from accelerate import Accelerator
@@ -23,6 +29,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, PolynomialLR
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.schedules import declared_steps, unwrap
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
+
+_ROUND_STEPS = 10
 
 
 @dataclass(frozen=True)
@@ -33,11 +41,13 @@ class Length:
         total_steps: The number of optimizer steps. If ``num_epochs`` is set, this is computed for a single learner.
         num_epochs: The number of passes over the training set by all learners together.
         is_inferred: Whether the length was inferred from the scheduler. If True, the syncer's setting takes precedence.
+        may_be_steps: Whether the epochs are so short that they may divide a round number of steps by chance.
     """
 
     total_steps: int | None = None
     num_epochs: float | None = None
     is_inferred: bool = False
+    may_be_steps: bool = False
 
 
 def steps_per_epoch(accelerator: Accelerator, dataloader: Any) -> int | None:
@@ -77,14 +87,31 @@ def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Len
     steps = declared or _decay_steps(scheduler)
     if not steps:
         return Length()
+    accumulation = accelerator.gradient_accumulation_steps
+    budget = _script_option("steps")
+    if budget and steps / budget in (per_update, accumulation, per_update * accumulation):
+        return Length(budget, is_inferred=True)
+    own_epochs = _script_option("epochs")
+    if own_epochs and any(steps == own_epochs * size * factor for size, factor in _sizes(dataloader, per_update)):
+        return replace(given_length(accelerator, dataloader, own_epochs, None), is_inferred=True)
     num_epochs = _whole_epochs(accelerator, dataloader, steps, per_update)
     if declared and per_update == accelerator.num_processes:  # the scheduler counts the batches of all ranks
         num_epochs = num_epochs or _rounded_epochs(accelerator, dataloader, steps)
     if num_epochs:
-        return Length(given_length(accelerator, dataloader, num_epochs, None).total_steps, num_epochs, is_inferred=True)
+        per_epoch = steps_per_epoch(accelerator, dataloader) or 0
+        is_round = steps % (_ROUND_STEPS * per_update) == 0
+        may_be_steps = is_round and per_epoch < min(num_epochs, _ROUND_STEPS) and num_epochs != own_epochs
+        return Length(num_epochs * per_epoch, num_epochs, is_inferred=True, may_be_steps=may_be_steps)
     if declared and steps % per_update == 0:
         return Length(steps // per_update, is_inferred=True)
     return Length()
+
+
+def _script_option(unit: str) -> int | None:
+    """Return the value of the script's option for its number of ``"steps"`` or ``"epochs"``, if it was passed one."""
+    pattern = rf" --(?:(?:max|num|n|total|train|training)[_-])*{unit}[ =](\d+)(?!\S)"
+    values = re.findall(pattern, " ".join(sys.argv))
+    return int(values[-1]) if values else None
 
 
 def _decay_steps(scheduler: Any) -> int | None:
@@ -102,15 +129,21 @@ def _whole_epochs(accelerator: Accelerator, dataloader: Any, steps: int, per_upd
     if not per_epoch:
         return None
     accumulation = accelerator.gradient_accumulation_steps
-    # Scripts measure the dataloader before or after it is divided among the ranks.
-    undivided = getattr(dataloader.batch_sampler, "batch_sampler", None) if per_update > 1 else None
-    sizes = [(len(dataloader), per_update), *([(len(undivided), 1)] if undivided is not None else [])]
-    for size, factor in sizes:
+    for size, factor in _sizes(dataloader, per_update):
         for rate in (math.ceil(size / accumulation), size / accumulation, size // accumulation):
             num_epochs = round(steps / (rate * factor)) if rate else 0
             if num_epochs and math.floor(num_epochs * rate + 1e-9) * factor == steps:
                 return num_epochs
     return None
+
+
+def _sizes(dataloader: Any, per_update: int) -> list[tuple[int, int]]:
+    """Return a dataloader's lengths after and before its division among the ranks, each with its scheduler steps."""
+    undivided = getattr(dataloader.batch_sampler, "batch_sampler", None) if per_update > 1 else None
+    try:
+        return [(len(dataloader), per_update), *([(len(undivided), 1)] if undivided is not None else [])]
+    except TypeError:  # a stream
+        return []
 
 
 def _rounded_epochs(accelerator: Accelerator, dataloader: Any, steps: int) -> int | None:
