@@ -91,6 +91,7 @@ class LocalRun(Supervisor):
         launcher = self._launchers[self.learner_ids.index(learner_id)]
         self._address = dial_address(environment["HF_DILOCO_SYNCER"])
         connection = as_variables(syncer=self._address, token_file=self.directory.token)
+        connection |= as_variables(saved_marker=log.with_name(".saved").absolute())
         return start_learner(
             f"Learner {learner_id}",
             launcher,
