@@ -1,10 +1,13 @@
 """Tests for the checkpoints and saved models of attached loops, in directories of their own and in shared ones."""
 
+import contextlib
+import itertools
 import json
 import os
 import pickle
 import shutil
 import tempfile
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,7 +15,7 @@ from accelerate.utils import ProjectConfiguration
 from test_attached_loop import PER_EPOCH, SIZE, Script, accelerator, assert_rejected, epochs  # noqa: F401
 
 from hf_diloco.errors import ConfigError, LearnerRefusedError
-from hf_diloco.integrations.loop import attached
+from hf_diloco.integrations.loop import after_run, attached
 from hf_diloco.integrations.loop.state_directories import STATE_FILE
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.processes import lifecycle
@@ -241,3 +244,23 @@ def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tm
         assert ("(EMA), it covers only 2 steps" in capsys.readouterr().err) == bool(learner_id)
     torch.testing.assert_close(torch.load(out / "pytorch_model.bin"), saved[0])
     assert (out / "learner-1").exists() == saves_average, "an identical model is not stored twice"
+
+
+@pytest.mark.parametrize("reason", [None, "nothing saved", "fast steps", "another run", "own directory"])
+def test_idle_loop_exits_unless_it_has_a_reason_to_continue(run, start, scripted, tmp_path, monkeypatch, reason):
+    monkeypatch.setenv("HF_DILOCO_SAVED_MARKER", str(tmp_path / "saved"))
+    monkeypatch.setenv("HF_DILOCO_SHARED_DIRECTORY", str(reason != "own directory"))
+    clock = itertools.count(step=1 if reason == "fast steps" else 2)
+    monkeypatch.setattr(after_run, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    run, scripted.run_key, scripted.starts_at = run(), "a/0/18", 17
+    epochs(fast := start(run))
+    if reason != "nothing saved":
+        fast.accelerator.save_model(fast.model, tmp_path / "out")
+    attached.loop_of(fast.accelerator).training.after_script()
+    detach(fast)
+    scripted.run_key = "b/0/18" if reason == "another run" else "a/0/18"
+    slow = start(run, 1)
+    with contextlib.nullcontext() if reason else pytest.raises(SystemExit, match="0"):
+        while len(slow.rates) < 18:
+            train(slow, 18)
+    assert len(slow.rates) == (18 if reason else 5)

@@ -180,6 +180,8 @@ def program() -> Iterator[None]:
 def _after_success() -> None:
     for loop in list(_hooks.loops):
         loop.leave(permanently=True)
+        if loop.training is not None:
+            loop.training.after_script()
     if refusals.has_earlier_stage() and not has_joined():
         reject(f"the script ended without joining the run, so nothing was synchronized. {refusals.CHOOSE_STAGE}")
 

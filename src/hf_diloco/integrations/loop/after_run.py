@@ -5,22 +5,32 @@ each remaining epoch of the script, the dataloader then yields batches for only 
 gradients of that step. The script thus reaches its end quickly, with the final global model. A loop such as
 `while step < max_steps` may start many more epochs than the run had. From the third extra epoch on, each epoch has
 twice as many discarded steps as the one before, so that the loop needs few epochs to reach its step count.
+
+A slow or restarted learner may have most of those steps left. If the learners of `hf-diloco launch` share their
+directories, such a learner exits as soon as another one has saved the result and completed the script.
 """
 
 from __future__ import annotations
 
+import math
+import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
-from accelerate.utils import DistributedType
+from accelerate.utils import DistributedType, broadcast_object_list
 
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.session import LoopSetup
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.refusals import say_once
+from hf_diloco.integrations.shared.refusals import say, say_once
+from hf_diloco.integrations.shared.saves import shares_directory
+
+_MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
 
 
 class AfterRun:
@@ -30,9 +40,16 @@ class AfterRun:
     dataloader would cause a division by zero in ``total_loss / num_batches``, or an endless ``while step < max_steps``.
     """
 
-    def __init__(self, setup: LoopSetup, hooks: Hooks) -> None:
+    def __init__(self, setup: LoopSetup, hooks: Hooks, run_key: str = "") -> None:
+        self.has_saved = False  # the final global model
         self.inner = inner_optimizer(setup.optimizer)
         self._setup = setup
+        self._run_key = run_key
+        marker = os.environ.get("HF_DILOCO_SAVED_MARKER")
+        self._marker = Path(marker) if marker and run_key and shares_directory() else None
+        self._last_step_at: float | None = None
+        self._step_seconds = math.inf  # of the fastest step, because others include evaluations
+        self._has_announced_steps = False
         self._buffers = [(buffer, buffer.clone()) for buffer in setup.model.buffers()]
         self._is_deepspeed = setup.accelerator.distributed_type == DistributedType.DEEPSPEED
         if hasattr(self.inner, "register_step_pre_hook") and not self._is_deepspeed:
@@ -52,6 +69,33 @@ class AfterRun:
         result = None if self._is_deepspeed else backward()  # DeepSpeed updates the model in its backward pass
         self._restore_buffers()
         return result
+
+    def after_extra_step(self, num_steps_left: int) -> None:
+        """Exit if a loop that counts its steps is far from done, and the result is saved. Call this on all ranks."""
+        previous, self._last_step_at = self._last_step_at, time.monotonic()
+        if previous is None or num_steps_left <= 0:
+            return
+        self._step_seconds = min(self._step_seconds, self._last_step_at - previous)
+        is_slow = self._setup.accelerator.is_main_process and num_steps_left * self._step_seconds > _MAX_IDLE_SECONDS
+        if is_slow and not self._has_announced_steps:
+            self._has_announced_steps = True
+            say(f"this loop has up to {num_steps_left:,} steps left. The result is already in RUN_DIR/model.")
+        (exits,) = broadcast_object_list([is_slow and self._is_result_saved()])
+        if exits:
+            say("this learner skips the rest of the script, because another one has completed it and saved the result.")
+            raise SystemExit(0)
+
+    def after_script(self) -> None:
+        """Tell the other learners if this script, which has ended without an error, has saved the result."""
+        if self._marker is not None and self.has_saved and self._setup.accelerator.is_main_process:
+            with suppress(OSError):  # they then run to their end
+                self._marker.write_text(self._run_key)
+
+    def _is_result_saved(self) -> bool:
+        try:
+            return self._marker is not None and self._marker.read_text() == self._run_key
+        except OSError:
+            return False
 
     def _restore_buffers(self) -> None:
         for buffer, value in self._buffers:

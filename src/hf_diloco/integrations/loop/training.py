@@ -175,7 +175,7 @@ class AttachedTraining:
 
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
-        self._release_step()
+        self._before_save()
         session = self.session
         state = {**session.state_dict(), "num_updates": self.num_updates, "holds_global": self.member.holds_global}
         state["global_step"] += session.num_pending
@@ -264,13 +264,23 @@ class AttachedTraining:
             "the run the same length as the script."
         )
 
+    def after_script(self) -> None:
+        """Record that the script has ended without an error."""
+        if self._after_run is not None:
+            self._after_run.after_script()
+
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
         self.session.close()
         self._hooks.close()
 
-    def _result(self) -> Result:
+    def _before_save(self) -> None:
         self._release_step()
+        if self._after_run is not None:
+            self._after_run.has_saved = self.member.holds_global
+
+    def _result(self) -> Result:
+        self._before_save()
         return self.member.result()._replace(num_steps=self._num_trained)
 
     def _announce(self, length: Length) -> None:
@@ -289,6 +299,8 @@ class AttachedTraining:
             result = step(*args, **kwargs)
         session = self.session
         self.num_updates += self._accelerator.sync_gradients
+        if self._after_run and self._accelerator.sync_gradients and self._num_passes > self.contract.planned_passes:
+            self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
         if not self.is_open:
             return result
         self._mark_trained()
@@ -358,7 +370,7 @@ class AttachedTraining:
             self.session.finish()
         finally:
             self.session.close()
-        self._after_run = AfterRun(self.session.setup, self._hooks)
+        self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
         if self._num_missed and self._accelerator.is_main_process:
             say(
