@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Iterator
 from types import ModuleType
 
@@ -52,6 +53,17 @@ def private_names(*patched: str) -> Iterator[None]:
         raise
 
 
+def check_call(owner: type, name: str, *args: object, **kwargs: object) -> None:
+    """Raise ``UnsupportedError`` now if a later call of a library's method would fail because of its signature."""
+    with private_names(name):
+        signature = inspect.signature(getattr(owner, name))
+    try:
+        signature.bind(None, *args, **kwargs)
+    except TypeError as error:
+        problem = f"has changed the arguments of {owner.__name__}.{name}"
+        raise _unsupported(_libraries_of(owner)[0], error, problem) from error
+
+
 def _libraries_of(owner: object) -> list[str]:
     """Return the tested libraries that define a module, or the classes of an object."""
     if isinstance(owner, ModuleType):
@@ -61,11 +73,11 @@ def _libraries_of(owner: object) -> list[str]:
     return [library for module in modules if (library := module.partition(".")[0]) in TESTED_VERSIONS]
 
 
-def _unsupported(library: str, error: Exception) -> UnsupportedError:
+def _unsupported(library: str, error: Exception, problem: str = "lacks a name that hf-diloco uses") -> UnsupportedError:
     from importlib.metadata import version  # too slow for `import hf_diloco`
 
     tested = TESTED_VERSIONS[library]
     return UnsupportedError(
-        f"{library} {version(library)} lacks a name that hf-diloco uses: {error}. hf-diloco is tested with {library} "
+        f"{library} {version(library)} {problem}: {error}. hf-diloco is tested with {library} "
         f"{tested}. Run `pip install {library}=={tested}`, or upgrade hf-diloco."
     )

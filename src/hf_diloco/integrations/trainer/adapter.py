@@ -17,7 +17,7 @@ from transformers.trainer_utils import IntervalStrategy, SaveStrategy, Scheduler
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.samplers import reseed
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
@@ -42,10 +42,14 @@ from hf_diloco.integrations.trainer.stack import serves
 from hf_diloco.integrations.trainer.trackers import separate_trackers
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
 from hf_diloco.integrations.trainer.user_files import link_user_files
+from hf_diloco.libraries import TESTED_VERSIONS, check_call
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_parallel_sizes
 
 logger = logging.getLogger(__name__)
+
+# Each with the step by whose `on_step_end` Trainer has called it.
+_ESSENTIAL_PATCHES = {"get_batch_samples": 1, "_maybe_log_save_evaluate": 2}
 
 
 class TrainerAdapter:
@@ -79,6 +83,9 @@ class TrainerAdapter:
         self._has_warned_of_schedule = False
         self._has_loaded_best = False
         self._ended_with_global: bool | None = None  # None until train() has ended
+        self._used_patches: set[str] = set()
+        check_call(Trainer, "_save_checkpoint", trainer.model, None)  # on preemption
+        check_call(Trainer, "save_model", _internal_call=True)  # before an upload
         self._prepare_arguments()
         Override(trainer, "set_initial_training_values", self._set_initial_training_values)
         Override(trainer, "_load_from_checkpoint", self._load_from_checkpoint)
@@ -161,6 +168,8 @@ class TrainerAdapter:
         if member is None or member.has_ended:
             return
         self._num_steps += 1
+        if member.feed is not None:
+            self._check_patches()
         self._num_tokens_seen = state.num_input_tokens_seen
         is_last = control.should_training_stop and state.global_step >= state.max_steps
         with self._saving_on_failure():
@@ -240,6 +249,16 @@ class TrainerAdapter:
         self._hooks.close()
         self.member = self._epochs = self._data = self._unused_pass = None
 
+    def _check_patches(self) -> None:
+        """Raise ``UnsupportedError`` if Trainer has bypassed a method that supplies its batches or ends its epochs."""
+        for name, first_step in _ESSENTIAL_PATCHES.items():
+            if self._num_steps == first_step and name not in self._used_patches:
+                raise UnsupportedError(
+                    f"This Trainer does not call {name}, so its data cannot be distributed. If it uses the standard "
+                    f"training loop, run `pip install transformers=={TESTED_VERSIONS['transformers']}`. Otherwise, "
+                    "set HF_DILOCO_DISTRIBUTE_DATA=0, and give each learner its own data."
+                )
+
     def _prepare_arguments(self) -> None:
         trainer = self.trainer
         if trainer.model is not None:
@@ -258,6 +277,7 @@ class TrainerAdapter:
         return (UnboundedEpochs(values[0]), *values[1:]) if self._distributes else values
 
     def _get_batch_samples(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._used_patches.add("get_batch_samples")
         with self._saving_on_failure():
             return original(*args, **kwargs)
 
@@ -283,6 +303,7 @@ class TrainerAdapter:
         load_all(self.trainer, args[0] if args else kwargs["resume_from_checkpoint"])  # a new run starts from it
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        self._used_patches.add("_maybe_log_save_evaluate")
         member, call = self.member, partial(original, *args, **kwargs)
         if member is None:
             call()
@@ -362,7 +383,7 @@ def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
 def save(trainer: Trainer) -> None:
     """Write a checkpoint of the current step, as Trainer does for ``should_save``."""
     assert trainer.model is not None
-    trainer._save_checkpoint(trainer.model, trial=None)
+    trainer._save_checkpoint(trainer.model, None)
     trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
 

@@ -17,7 +17,6 @@ from transformers import Trainer, TrainerControl, TrainerState
 from hf_diloco.data.partition.iterables import selects_by_content
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
-from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
@@ -107,16 +106,7 @@ class TrainerData:
             state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
 
     def after_step(self, state: TrainerState, control: TrainerControl) -> None:
-        """Update the Trainer's epoch loop and ``max_steps`` based on how much data the run has consumed.
-
-        Raises:
-            UnsupportedError: The Trainer does not call ``get_batch_samples``, so its data cannot be distributed.
-        """
-        if self._member.is_by_epochs and not self._num_batches:
-            raise UnsupportedError(
-                "This Trainer does not fetch its batches with get_batch_samples, so its data cannot be distributed. "
-                "Set HF_DILOCO_DISTRIBUTE_DATA=0, and give each learner its own data."
-            )
+        """Update the Trainer's epoch loop and ``max_steps`` based on how much data the run has consumed."""
         feed = self._feed
         progress = feed.progress
         if feed.next_epoch > self._epoch:  # so that Trainer still ends epochs with a short step and calls set_epoch
