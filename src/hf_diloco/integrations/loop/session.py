@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from accelerate.utils import extract_model_from_parallel
@@ -26,8 +25,6 @@ from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_loop_parallelism
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +147,7 @@ class LoopSession:
         if is_in_lockstep and self.member.shutdown.abandons_step():
             # `save_state` stores this counter, but not the gradients that it counts.
             accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
-            self._exit()
+            self.member.shutdown.exit(self.setup.save_checkpoint, self.close)
 
     def finish(self) -> None:
         """Wait for the run to end and load the final global parameters into the model."""
@@ -163,7 +160,7 @@ class LoopSession:
     def exit_if_preempted(self) -> None:
         """If a stop was requested, send the unmerged steps, save a checkpoint and exit."""
         if self.member.stop_requested:
-            self._exit()
+            self.member.shutdown.exit(self.setup.save_checkpoint, self.close)
 
     def close(self, error: BaseException | None = None) -> None:
         """Disconnect from the syncer, and report the exception that ended training. Safe to call more than once."""
@@ -184,13 +181,3 @@ class LoopSession:
     def _count_update(self) -> None:
         if not getattr(inner_optimizer(self.setup.optimizer), "overflow", False):  # DeepSpeed with fp16
             self.num_pending += 1
-
-    def _exit(self) -> NoReturn:
-        self.member.shutdown.drain()
-        save = self.setup.save_checkpoint
-        path = save() if save is not None and self.member.has_state_to_save else None
-        self.member.shutdown.depart()
-        self.close()
-        what = "no checkpoint is saved" if path is None else f"its checkpoint is saved in {path}"
-        logger.warning("%s %s; the process ends", self.member, what)
-        self.member.preemption.exit()

@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from typing import NoReturn
 
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
@@ -72,6 +73,11 @@ class Shutdown:
             return self._preemption.requested() or self._learner.is_suspended
         return self._learner.interrupted or self._stop_vote.has_passed
 
+    @property
+    def has_state_to_save(self) -> bool:
+        """Whether a checkpoint would add anything. If not, it could only damage the one that the script has loaded."""
+        return self._files.has_stepped or self.holds_global
+
     def abandons_step(self) -> bool:
         """Return whether a preempted learner must stop in the middle of a step. Call this after each micro-batch.
 
@@ -124,6 +130,16 @@ class Shutdown:
             preempted=preempted,
             is_early_stop=is_early_stop,
         )
+
+    def exit(self, save: Callable[[], str | None] | None, close: Callable[[], None]) -> NoReturn:
+        """Handle a preemption: send the unmerged steps, ``save`` a checkpoint, ``close`` the learner and exit."""
+        self.drain()
+        path = save() if save is not None and self.has_state_to_save else None
+        self.depart()
+        close()
+        what = "no checkpoint is saved" if path is None else f"its checkpoint is saved in {path}"
+        logger.warning("%s %s; the process ends", self, what)
+        self._preemption.exit()
 
     def drain(self) -> None:
         """Begin to handle a preemption by sending the unmerged steps. Safe to call more than once.

@@ -359,17 +359,12 @@ class TrainerAdapter:
 
     def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
-        trainer = self.trainer
-        member.shutdown.drain()
-        what = "it has completed no step, so no checkpoint is saved"
-        if member.has_state_to_save:
-            self._save()
-            what = f"checkpoint {trainer.state.global_step} is saved"
-        member.shutdown.depart()
-        self.close()
-        end_training(trainer, after=after)
-        logger.warning("%s %s; the process ends", member, what)
-        member.preemption.exit()
+
+        def close() -> None:
+            self.close()
+            end_training(self.trainer, after=after)
+
+        member.shutdown.exit(self._save, close)
 
 
 def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
