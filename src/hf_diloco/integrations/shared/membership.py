@@ -61,6 +61,7 @@ def check_token(plugin: DiLoCoPlugin) -> None:
         read_token(plugin.read_token())
 
 
+@renamed(has_state_to_save="shutdown.has_state_to_save")
 @renamed(told_to_stop="stop_requested", progress="data.progress", **{name: f"shutdown.{name}" for name in _IN_SHUTDOWN})
 class Membership:
     """Manages the participation of a learner in a run, from joining to leaving.
@@ -302,11 +303,6 @@ class Membership:
             self.shutdown.finish()
         self._stop_vote.begin_step()
         return continues
-
-    @property
-    def has_state_to_save(self) -> bool:
-        """Whether a checkpoint would add anything. If not, it could only damage the one that the script has loaded."""
-        return self._files.has_stepped or self.holds_global
 
     def evaluate(self, evaluate: Callable[[], tuple[float, float] | None] | None) -> None:
         """Evaluate the global model if the syncer requests it. ``evaluate`` returns a loss and a score to minimize."""
