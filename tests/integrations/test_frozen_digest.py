@@ -85,3 +85,25 @@ def test_reference_adapter_comes_from_the_first_learner(run, monkeypatch, is_ear
     if is_earlier:
         join(1, 0.25, LearnerRefusedError)
     assert join(2, 0.5 if is_earlier else 0.25) == [0.5]
+
+
+@pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_residual_of_pissa_comes_from_the_first_learner(run, monkeypatch, is_earlier):
+    run = run()
+    run.thread.start()
+
+    def join(learner_id, seed, outcome=Joined, base_seed=0):
+        model = make_model(base_seed)
+        torch.manual_seed(seed)
+        model = get_peft_model(model, LoraConfig(r=2, target_modules=["q_proj"], init_lora_weights="pissa_niter_1"))
+        with pytest.raises(outcome):
+            run.trainer(learner_id, StopAfterJoining(), model=model).train()
+        return {name: one for name, one in model.named_parameters() if not one.requires_grad}
+
+    with monkeypatch.context() as patch:
+        if is_earlier:
+            patch.setattr("hf_diloco.model.parameters.residual_names", lambda _: [])
+        first = join(0, seed=0)
+    join(1, 1, LearnerRefusedError, base_seed=0 if is_earlier else 1)
+    torch.testing.assert_close(join(2, seed=0 if is_earlier else 1), first, rtol=0, atol=0)

@@ -27,6 +27,7 @@ from hf_diloco.model.digests import hash_tensor
 from hf_diloco.model.gathering import Gathering
 from hf_diloco.model.parallelism import check_parallelism, repeats_batch, splits_sequences
 from hf_diloco.model.regions import Region
+from hf_diloco.model.residuals import residual_names
 from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
@@ -76,9 +77,10 @@ class ModelParameters:
             )
         self.adapter_names = self._adapter_names()  # PEFT only: saved name -> canonical name
         self._head_names = [_canonical(name) for name in head_names(self._model)] if self.adapter_names else []
-        inactive_names = inactive_adapter_names(self._model) if self.adapter_names else []
-        self._inactive_names = set(map(_canonical, inactive_names)) - set(self._head_names)
-        self.earlier_digest = ""  # of releases that did not share inactive adapters, by constants_digest()
+        # Only one of the two kinds is shared, because `earlier_digest` can match only one earlier release.
+        derived = (inactive_adapter_names(self._model) or residual_names(self._model)) if self.adapter_names else []
+        self._derived_names = set(map(_canonical, derived)) - set(self._head_names)
+        self.earlier_digest = ""  # of releases that did not share those tensors, by constants_digest()
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
         self._buffers_at_start: dict[str, tuple[tuple[int, ...], bytes]] = {}  # shape and hash, by constants_digest()
@@ -279,7 +281,7 @@ class ModelParameters:
     def _saved_constants(self) -> Iterator[tuple[str, Stored, bool]]:
         if self.adapter_names is None:
             return iter(self._constants())
-        wanted = {*self.adapter_names.values(), *self._head_names, *self._inactive_names}
+        wanted = {*self.adapter_names.values(), *self._head_names, *self._derived_names}
         return (found for found in self._constants() if found[0] in wanted)
 
     def constants_digest(self, *, is_legacy: bool = False) -> str:
@@ -305,8 +307,8 @@ class ModelParameters:
                 self._shared_digests[name] = hashed.hex()
                 identity = repr(stored.shape).encode()
             digest.update(name.encode() + b"\0" + identity)
-            earlier.update(name.encode() + b"\0" + (hashed if name in self._inactive_names else identity))
-        if self._inactive_names and not is_legacy:
+            earlier.update(name.encode() + b"\0" + (hashed if name in self._derived_names else identity))
+        if self._derived_names and not is_legacy:
             self.earlier_digest = DIGEST_PREFIX + earlier.hexdigest()
         if self._gathering.rank:
             return ""
