@@ -14,6 +14,7 @@ from hf_diloco.errors import ConfigError, JoinError, OtherRankError
 from hf_diloco.integrations.autoattach.hooks import install, program, reject
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
+from hf_diloco.integrations.autoattach.seeding import seed_from_run
 from hf_diloco.links.prestart import prestart_link
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, Target
@@ -39,6 +40,7 @@ def run(target: Target) -> None:
         prestart_link()
     if target.attaches:
         install()
+        seed_from_run()
         if target.kind != "script":
             when_imported("accelerate.commands.launch", _launch_in_process)
     try:
