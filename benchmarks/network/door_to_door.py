@@ -27,14 +27,14 @@ from pydoc_data.topics import topics
 
 import torch
 import transformers
-from door_to_door_jobs import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay
+from door_to_door_jobs import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, planned_steps
 from emulated_hosts import CLI, Hosts, emulated_hosts
 from emulated_path import Link, far_address
 from huggingface_hub import snapshot_download
 
 from hf_diloco.storage.tape import read_tape
 
-SMALL_JOB = {"step_seconds": 0.5, "learning_rate": 3e-4, "tokens_per_step": 16}
+SMALL_JOB = {"step_seconds": 1.0, "learning_rate": 3e-4, "tokens_per_step": 16}
 MAIN_JOB = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
     "steps": 240,
@@ -153,7 +153,7 @@ class Job:
             self._call_train("restarted")
         hosts.wait_until(hosts.have_finished, "the end of the run", self._patience_seconds)
 
-    def outcome(self, alone_seconds: float) -> Outcome:
+    def outcome(self, alone_seconds: float, planned: float) -> Outcome:
         step_seconds = self._options.step_seconds
         began_at = min(self._times(name)["called"][0] for name in self._processes)
         stays = []
@@ -162,7 +162,8 @@ class Job:
             steps = {event: [(at - began_at) / step_seconds for at in moments] for event, moments in times.items()}
             first, last = (steps["begin"][0], steps["end"][-1]) if "end" in steps else (None, None)
             stays.append(Stay(host, len(times["end"]), steps["called"][0], first, last, max(map(max, steps.values()))))
-        return Outcome(alone_seconds / step_seconds, (self._written_at("run/model") - began_at) / step_seconds, stays)
+        written_at = (self._written_at("run/model") - began_at) / step_seconds
+        return Outcome(alone_seconds / step_seconds, written_at, stays, planned)
 
 
 def parse_options() -> argparse.Namespace:
@@ -191,7 +192,7 @@ def main() -> None:
         command = ["unshare", "--net", sys.executable, *sys.argv, "--in-namespace"]
         os.execvpe("unshare", command, os.environ | {"HF_HUB_OFFLINE": "1"})
     transformers.logging.disable_progress_bar()
-    directory, layout = options.directory, LAYOUTS[options.layout]
+    directory, layout = options.directory, LAYOUTS[options.layout]._replace(num_steps=options.steps)
     directory.mkdir(parents=True)
     options.model = options.model or save_small_model(directory / "base")
     held_out = write_data(options)
@@ -200,10 +201,14 @@ def main() -> None:
     with emulated_hosts(links_of(layout, upload_mbit), directory) as hosts:
         job = Job(hosts, layout, options)
         job.train_together()
-        outcome = job.outcome(job.train_alone())
+        alone_seconds = job.train_alone()
+    tape = read_tape(directory / "run/tape.jsonl")
+    sizes = next(line for line in tape if line["kind"] == "layout")
     upload_steps = model_mbit / upload_mbit / options.step_seconds
+    planned = planned_steps(layout, upload_steps, sizes["num_parameters"], sizes["num_fragments"])
+    outcome = job.outcome(alone_seconds, planned)
     print(f"{options.layout}, upload of {upload_steps:.0f}, in steps of {options.step_seconds:g} s: {outcome}")
-    leaves = [line for line in read_tape(directory / "run/tape.jsonl") if line["kind"] == "leave"]
+    leaves = [line for line in tape if line["kind"] == "leave"]
     num_disconnections = sum(not (line["for_good"] or line.get("preempted")) for line in leaves)
     print(f"disconnections of healthy learners: {num_disconnections}")
     models = {"base": options.model, "one machine": directory / "alone", "saved": directory / "run/model"}

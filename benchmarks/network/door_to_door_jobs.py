@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from hf_diloco import SyncerConfig
+from hf_diloco.simulate.job_time import job_seconds
+from hf_diloco.simulate.plan import Needs, Site
+
 DOWNLOAD_FACTOR = 5  # how much faster a home downloads than it uploads
 
 
@@ -32,6 +36,15 @@ LAYOUTS = {
     "together": Layout((0, 0), is_syncer_at_home=True, waits_for_all=True),
     "four": Layout((0, 30, 60, 90), preemption=Preemption(1 / 8, notice_steps=10, away_steps=30), num_steps=2400),
 }
+
+
+def planned_steps(layout: Layout, upload_steps: float, num_parameters: int, num_fragments: int) -> float:
+    """Return the time that `hf-diloco plan` expects. It knows nothing of late starts and preemptions."""
+    mbit = 16e-6 * num_parameters / upload_steps
+    rates = {"learner_mbit": mbit, "learner_download_mbit": DOWNLOAD_FACTOR * mbit, "syncer_mbit": 1e9}
+    site = Site(num_learners=len(layout.starts), step_seconds=1.0, **rates)
+    needs = Needs({"all": (num_parameters,)}, SyncerConfig(num_fragments=num_fragments), site.num_learners, site=site)
+    return job_seconds(needs, site, layout.num_steps, is_syncer_at_home=layout.is_syncer_at_home)
 
 
 class Stay(NamedTuple):
@@ -62,6 +75,11 @@ class Outcome:
     alone: float  # what one machine needs
     written_at: float
     stays: list[Stay]
+    planned: float
+
+    @property
+    def plan_error(self) -> float:
+        return self.planned / self.written_at - 1
 
     @property
     def speedup(self) -> float:
@@ -76,4 +94,5 @@ class Outcome:
             f"the model is written at {self.written_at:.0f} instead of {self.alone:.0f}. The speedup is "
             f"{self.speedup:.2f}, and {self.return_speedup:.2f} until every train() has returned."
         )
-        return "\n  ".join([summary, *map(str, self.stays)])
+        plan = f"plan expects {self.planned:.0f} ({self.plan_error:+.0%})"
+        return "\n  ".join([summary, *map(str, self.stays), plan])

@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from functools import partial
 
 import torch
-from door_to_door_jobs import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay
+from door_to_door_jobs import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, planned_steps
 from torch import Tensor
 
 from hf_diloco import SyncerConfig
@@ -108,7 +108,8 @@ def simulate(
         times = marks.started_at, marks.first_step_at, marks.last_step_at, marks.exited_at or math.inf
         in_steps = [None if seconds is None else seconds / STEP_SECONDS for seconds in times]
         stays.append(Stay(process.learner_id, process.progress.counters.steps, *in_steps))
-    return Outcome(layout.num_steps, run.saved_at / STEP_SECONDS, stays), run
+    planned = planned_steps(layout, upload_steps, model_bytes // 2, num_fragments)
+    return Outcome(layout.num_steps, run.saved_at / STEP_SECONDS, stays, planned), run
 
 
 def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) -> str:
@@ -120,16 +121,17 @@ def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) 
         models = [sft.HomeLearner(layout.num_steps, arguments.seed) for _ in layout.starts]
         outcome, run = simulate(layout, upload_steps, models=models, **options)
         losses = sft.compare(run.state.tensors(), layout.num_steps, len(models), arguments.seed)
-        quality = f", {losses.progress:.2f}" if arguments.grid else f"\n  {losses}"
+        extra = f", {losses.progress:.2f}" if arguments.grid else f"\n  {losses}"
     else:
         outcome, _ = simulate(layout, upload_steps, **options)
-        quality = ""
-    return f"{outcome.speedup:.2f} ({outcome.return_speedup:.2f}){quality}" if arguments.grid else f"{outcome}{quality}"
+        extra = f", {outcome.plan_error:+.0%}" if arguments.grid else ""
+    return f"{outcome.speedup:.2f} ({outcome.return_speedup:.2f}){extra}" if arguments.grid else f"{outcome}{extra}"
 
 
 def print_grid(name: str, arguments: argparse.Namespace) -> None:
     uploads = arguments.upload_steps or GRID_UPLOAD_STEPS
-    print(f"\n{name}: the speedup until the model is written (until all return){', and progress' * arguments.sft}\n")
+    extra = "the progress" if arguments.sft else "the error of `plan`"
+    print(f"\n{name}: the speedup until the model is written (until all return), and {extra}\n")
     print("| Steps |", " | ".join(f"Upload of {upload:,g}" for upload in uploads), "|")
     print("|--:" * (1 + len(uploads)) + "|")
     for num_steps in arguments.steps or GRID_STEPS:

@@ -97,7 +97,8 @@ def _estimates(tape: list[events.Event], status: Status, seen: Observations) -> 
     joined = next(event for event in tape if isinstance(event, events.Join) and event.learner_id == LATE)
     began = next(event for event in tape if isinstance(event, events.Begin) and LATE in event.learner_ids)
     join_seconds = began.seconds - joined.seconds
-    yield Finding(f"join: {status.model_bytes * 8 / 1e6 / join_seconds / seen.late_mbps:.2f} of the link's rate")
+    whole_seconds = status.model_bytes * 8 / 1e6 / seen.late_mbps
+    yield Finding(f"join: {join_seconds / whole_seconds:.2f} of the time of a download in fp32")
     yield Finding(f"recommended settings: {' '.join(seen.forecast.flags) or 'the defaults'}")
     for name, planned, measured in (
         ("traffic in MB", seen.forecast.traffic_bytes / 1e6, seen.downloaded_bytes / 1e6),

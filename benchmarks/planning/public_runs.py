@@ -6,7 +6,7 @@ The real protocol runs in virtual time, and nothing is trained. A tiny stand-in 
 by the same factor, and flow control sees the real model's size. Step times are spread over 5 %, and each step and
 transfer varies by another 5 %. The syncer's own bandwidth and CPU are unlimited.
 
-The "long join" adds a learner to a run whose links need four merge intervals to download the model.
+The "long join" adds a learner to a run whose links need four merge intervals to download the model in fp32.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class ScaledRun(VirtualRun):
         self.models = [StandIn(layout.num_fragments) for _ in speeds]
         self.tokens_merged = 0.0
         self.began_at: dict[int, float] = {}  # by learner
-        self.whole_downloads: Counter[int] = Counter()  # by learner
+        self.join_bytes: Counter[int] = Counter()  # by learner, before its first step
         self._scale = scale = _FRAGMENT_SIZE * layout.num_fragments / layout.num_parameters
         scaled = [
             replace(
@@ -122,8 +122,9 @@ class ScaledRun(VirtualRun):
     def send(self, learner_ids: list[int], message: ms.Message, payload: Tensor | None = None) -> None:
         if isinstance(message, ms.Start):
             self.began_at |= dict.fromkeys(learner_ids, self.now)
-        elif isinstance(message, ms.Publication) and not message.is_offer and message.base is None:
-            self.whole_downloads.update(learner_ids)
+        elif isinstance(message, ms.Publication):
+            for learner_id in set(learner_ids) - self.began_at.keys():
+                self.join_bytes[learner_id] += round(payload.nbytes / self._scale)
         super().send(learner_ids, message, payload)
 
     def _count(self, kind: str, **fields: Any) -> None:
@@ -156,13 +157,12 @@ def simulate_long_join() -> bool:
     run.crash(late, joins_at)
     run.run()
     seconds = run.began_at[late] - joins_at
-    rate = needs.join * 8 / 1e6 / seconds / shape.download_mbps
-    num_downloads = run.whole_downloads[late] / needs.layout.num_fragments
+    num_downloads = run.join_bytes[late] / needs.late_join
     print(
-        f"long join: {seconds / interval_seconds:.1f} intervals at {rate:.2f} of the link's rate, "
-        f"{num_downloads:.2f} whole downloads per fragment, {100 * run.merged_share:.1f} % of the tokens merged"
+        f"long join: {seconds / interval_seconds:.1f} intervals, {num_downloads:.2f} of the planned download, "
+        f"{100 * run.merged_share:.1f} % of the tokens merged"
     )
-    return num_downloads == 1 and rate >= 0.8
+    return seconds <= needs.late_join * 8 / 1e6 / shape.download_mbps / 0.8
 
 
 def main() -> None:

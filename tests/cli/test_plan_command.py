@@ -56,6 +56,17 @@ def test_plan_accepts_different_rates_up_and_down(hf_diloco):
     assert "--run-dir runs/a --expected-learners 4\n" in out
 
 
+def test_plan_says_whether_a_second_machine_pays(hf_diloco):
+    words = "plan", "1B", "--step-seconds", 3, "--upload-mbps", 20, "--download-mbps", 100, *CORES
+    out = hf_diloco(*words, "--job-steps", 600)[1]
+    assert re.search("time on one machine +30 min", out)
+    for row in ("time of this run", "syncer beside a learner"):
+        assert 1.5 < float(re.search(rf"{row} .* ([\d.]+) times as fast", out)[1]) < 2
+    assert re.search("each lagging learner +4 GB", out)
+    assert "--total-steps" not in out
+    assert re.search("time of this run .* no faster", hf_diloco(*words, "--total-steps", 20)[1])
+
+
 def test_plan_warns_if_bandwidth_is_too_low_for_sync_interval(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24, *CORES)
     assert code == 0

@@ -66,9 +66,10 @@ def test_coordinator_disk_estimate_includes_complete_checkpoints():
     final = 8e9
     complete = 12e9
     export = 4e9
-    assert needs.shard_disk(1) == pytest.approx(5 * own, rel=0.02)
-    assert needs.disk(1, finishes=True) == pytest.approx(3 * own + final + export, rel=0.02)
-    assert needs.disk(1) == pytest.approx(4 * own + 2 * complete + export, rel=0.02)
+    initial = 1e9
+    assert needs.shard_disk(1) == pytest.approx(initial + 5 * own, rel=0.02)
+    assert needs.disk(1, finishes=True) == pytest.approx(initial + 3 * own + final + export, rel=0.02)
+    assert needs.disk(1) == pytest.approx(initial + 4 * own + 2 * complete + export, rel=0.02)
 
 
 def test_stopped_run_needs_extra_disk_space():

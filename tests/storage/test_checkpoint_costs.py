@@ -46,5 +46,5 @@ def test_disk_check_asks_for_the_checkpoints_that_are_kept(tmp_path, monkeypatch
     with pytest.raises(ConfigError, match="GB of disk space") as caught:
         check_capacity(layout, config, 0, tmp_path)
     assert ("--keep-checkpoints 1" in str(caught.value)) == (not settings)
-    disk.free += 8 * layout.num_parameters  # the journal and the exported model
+    disk.free += 12 * layout.num_parameters  # the journal, the initial parameters and the exported model
     check_capacity(layout, config, 0, tmp_path)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 _LONG_SYNC_EVERY = 160  # about the longest interval that a run chooses in benchmarks/network/worth.py
 _COMPARABLE_GOODPUT = 0.95
 _EXAMPLE_NUM_STEPS = 10_000
+_MAX_JOB_STEPS = 10**12
 _MAX_ROUND_TRIP_MS = 10_000
 _MEASURE_FROM_VALUES_PER_SECOND = 1e8  # below this rate, any core is nearly idle
 
@@ -87,11 +88,20 @@ def plan(
         float | None,
         typer.Option(callback=_positive, show_default="--bandwidth-mbps", help="Download bandwidth of each learner."),
     ] = None,
+    job_steps: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=_MAX_JOB_STEPS,
+            show_default="--total-steps times the number of learners",
+            help="Steps that one machine needs for the whole job.",
+        ),
+    ] = None,
 ) -> None:
-    """Estimate a run's bandwidth, CPU, memory, disk use and goodput.
+    """Estimate a run's time, bandwidth, CPU, memory, disk use and goodput.
 
     It predicts the wire formats and the merge interval that the run will choose, and recommends a number of syncer
-    shards. Pass --total-steps to also estimate totals for the whole run.
+    shards. Pass --job-steps to compare the time of the whole job with that of one machine.
     """
     from hf_diloco.kernels import num_cores  # these load torch, which takes seconds
     from hf_diloco.model.shapes import trained_shapes
@@ -117,7 +127,10 @@ def plan(
     needs = Needs(shapes, config, num_learners, nproc_per_learner, site)
     goodputs = goodput(needs, site, DECOUPLED), goodput(needs, site, ELASTIC)
     table = Table(box=None, pad_edge=False, show_header=False)
-    for row in _rows(needs, site, goodputs):
+    job_steps = job_steps or num_learners * (config.total_steps or 0)
+    num_steps = math.ceil(job_steps / num_learners) or _EXAMPLE_NUM_STEPS
+    times = _time_rows(needs, site, job_steps) if job_steps else ()
+    for row in (*times, *_rows(needs, site, goodputs, num_steps)):
         table.add_row(*row)
     typer.echo(
         f"Estimates for {needs.layout.num_parameters:,} trained parameters, {num_learners} learners, "
@@ -128,14 +141,30 @@ def plan(
     )
     Console(highlight=False).print(table)
     typer.echo("\n" + _recommendation(needs, settings, nproc_per_learner))
-    for note in _notes(needs, site, goodputs):
+    for note in _notes(needs, site, goodputs, job_steps):
         typer.echo(note)
 
 
-def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[tuple[str, str]]:
+def _time_rows(needs: Needs, site: Site, job_steps: int) -> Iterator[tuple[str, str]]:
+    from hf_diloco.simulate.job_time import job_seconds
+
+    alone = job_steps * site.step_seconds
+
+    def compared(seconds: float) -> str:
+        speedup = f"{alone / seconds:.2f} times as fast" if seconds < alone else "no faster than one machine"
+        return f"about {_duration(seconds)}, {speedup}"
+
+    seconds = job_seconds(needs, site, job_steps)
+    yield "time on one machine", _duration(alone)
+    yield "time of this run", compared(seconds)
+    yield "  with a base upload", compared(seconds + needs.initial_upload_seconds(site, is_bf16=True))
+    if needs.config.syncer_shards == 1:
+        yield "  syncer beside a learner", compared(job_seconds(needs, site, job_steps, is_syncer_at_home=True))
+
+
+def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: int) -> Iterator[tuple[str, str]]:
     is_sharded = needs.config.syncer_shards > 1
     syncer = "a syncer shard" if is_sharded else "the syncer"
-    num_steps = needs.config.total_steps or _EXAMPLE_NUM_STEPS
     mbit = needs.mbit(site.step_seconds)
     early = needs.early_merges(site)[:num_steps]
     for name, rate in (("a learner", mbit), (syncer, mbit * site.num_learners * needs.shard_fraction)):
@@ -149,7 +178,7 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     total = needs.traffic(needs.num_merges(site, num_steps))
     yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
     yield "  merge interval", f"{_figures(needs.mean_interval(site, num_steps))} steps on average"
-    yield "joining", f"{_size(needs.join)} for the first learner and each late one"
+    yield "joining", f"up to {_size(needs.late_join)} for a late or restarted learner"
     yield "  download time", f"about {_figures(needs.join_seconds(site))} s at this bandwidth"
     if cpu := site.syncer_cpu:
         source = "measured here" if cpu.num_cores is None else "estimated"
@@ -175,7 +204,10 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[t
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
     yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
-    yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s"
+    if needs.held_copy:
+        yield "each lagging learner", f"{_size(needs.held_copy)} more on the disk of {syncer}"
+        yield "  for all of them", f"{_size(needs.lagging_memory)} more in its memory"
+    yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s, with a base upload"
     yield "  from a bf16 checkpoint", f"after at least {_figures(needs.seconds_to_first_merge(site, is_bf16=True))} s"
     yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"
     yield "  elastic data-parallel", f"{goodputs[1]:.1%}"
@@ -188,6 +220,10 @@ def _learner_load(needs: Needs, site: Site) -> float:
 def _figures(value: float) -> str:
     """Format a number with three significant digits, or as a whole number if it is 100 or more."""
     return f"{value:.3g}" if value < 100 else f"{value:,.0f}"
+
+
+def _duration(seconds: float) -> str:
+    return f"{_figures(seconds / 3600)} h" if seconds >= 7200 else f"{_figures(seconds / 60)} min"
 
 
 def _size(size_bytes: float) -> str:
@@ -221,9 +257,9 @@ def _command(*words: str) -> str:
     return f"  hf-diloco {shlex.join(words)}"
 
 
-def _notes(needs: Needs, site: Site, goodputs: tuple[float, float]) -> Iterator[str]:
+def _notes(needs: Needs, site: Site, goodputs: tuple[float, float], job_steps: int) -> Iterator[str]:
     config = needs.config
-    if config.total_tokens and not config.total_steps:
+    if config.total_tokens and not job_steps:
         yield (
             f"The totals are for {_EXAMPLE_NUM_STEPS:,} steps. For those of your run, plan with --total-steps: "
             f"{config.total_tokens:,} divided by the tokens that all learners train in one step."

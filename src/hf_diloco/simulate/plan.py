@@ -20,7 +20,15 @@ from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, LinkSteps, plan_links
+from hf_diloco.protocol.syncer.link_policy import (
+    MAX_LOAD,
+    PRECISE_FORMAT,
+    SMALLEST_FORMAT,
+    LinkSteps,
+    allows_lagging,
+    plan_links,
+    relative_size,
+)
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
@@ -42,6 +50,7 @@ _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXi
 _NUM_SIMULATED_FAILURES = 1000
 _TAPE_COMPRESSION = 0.12  # size of a compressed part, relative to the original
 _NUM_JOURNALS = 2  # those of the last two checkpoints
+_NUM_LAGGING_BUFFERS = 2  # fp32 fragments: the copy that a lagging learner holds, and the one that replaces it
 _MULTI_RANK_LAG_STEPS = 2
 # Calibrated with benchmarks/planning/plan.py. benchmarks/README.md says on which models.
 _PROCESS_BYTES = 165 * 10**6  # Python with PyTorch, without mapped files
@@ -149,39 +158,50 @@ class Needs:
         self.config = config
         self.num_learners = num_learners
         self._num_fragments = self.layout.num_fragments
-        self._resolved = replace(
+        self.resolved_config = replace(
             config, num_fragments=self._num_fragments, expected_learners=num_learners, min_quorum=1
         )
         sizes = [fragment.num_parameters for fragment in self.layout.fragments]
         self.join = sum(encoded_size(size, "fp32") for size in sizes)
-        self.state = sum(sizes) * state_bytes_per_parameter(self._resolved)
-        self.checkpoint = sum(sizes) * checkpoint_bytes_per_parameter(self._resolved)
+        self.state = sum(sizes) * state_bytes_per_parameter(self.resolved_config)
+        self.checkpoint = sum(sizes) * checkpoint_bytes_per_parameter(self.resolved_config)
         num_owned = len(fragments_of(COORDINATOR, config.syncer_shards, self._num_fragments))
         self.shard_fraction = num_owned / self._num_fragments  # of the largest shard
 
-        link = LinkSteps(self._model_steps(site), self._model_steps(site.downstream)) if site else LinkSteps()
-        self.links = plan_links(self._resolved, dict.fromkeys(range(num_learners), link))
+        link = self.link_steps(site) if site else LinkSteps()
+        self.links = plan_links(self.resolved_config, dict.fromkeys(range(num_learners), link))
         self._min_interval = self.links.min_interval if config.is_automatic("sync_every") else 0.0
         self.sync_every = max(config.sync_every, math.ceil(self._min_interval))
         self.upload_format = self.links.uploads[0].wire_format
         self.uploads = sum(encoded_size(size, self.upload_format) for size in sizes)  # one of each fragment
         self.merges = sum(encoded_size(size, self.links.download_format) for size in sizes)
+        is_slow = link.download * relative_size("fp32") / MAX_LOAD > self.sync_every
+        rounded_format = max(PRECISE_FORMAT, self.links.download_format, key=relative_size)
+        late_format = rounded_format if is_slow and allows_lagging(config) else "fp32"
+        self.late_join = sum(encoded_size(size, late_format) for size in sizes)
+        # On the largest shard's disk, for the initial parameters, and again for each learner that lags.
+        self.held_copy = self.shard_fraction * self.join if allows_lagging(config) else 0.0
+        self.lagging_memory = _NUM_LAGGING_BUFFERS * self.join // len(sizes)
 
-        members = Members(self._resolved)
+        members = Members(self.resolved_config)
         lag_steps = _MULTI_RANK_LAG_STEPS if num_ranks > 1 else 0
         members.present = [Member(learner_id=0, incarnation="", fragments=[], apply_lag_steps=lag_steps)]
-        flow = Flow(self._resolved, members)
+        flow = Flow(self.resolved_config, members)
         flow.set_model(shapes.values())
         self._window = min(flow.window(members.present[0]), self._num_fragments)
         # A learner answers at one step boundary and applies the merge at the next.
         self._protocol_merges_per_step = min(self._window, flow.max_open_rounds(), len(sizes) / (2 + lag_steps))
-        due = DueFragments(self._resolved)
+        due = DueFragments(self.resolved_config)
         due.advance(0, 1, self._min_interval)
         num_first = math.ceil(min(len(sizes) / due.interval, self._protocol_merges_per_step))
         self._num_in_transit = min(max(flow.steady_window(members.present[0]), num_first), self._window)
         self._num_planned = min(round(lag_steps * len(sizes) / config.sync_every), self._num_in_transit)
         num_open = min(flow.max_open_rounds(), 2 * self._num_in_transit)
         self._open_fraction = min(math.ceil(num_open / config.syncer_shards), num_owned) / len(sizes)
+
+    def link_steps(self, site: Site) -> LinkSteps:
+        """Return how many steps a learner needs to transfer the model in bf16 while all others do so too."""
+        return LinkSteps(self._model_steps(site), self._model_steps(site.downstream))
 
     def _model_steps(self, site: Site) -> float:
         return encoded_size(self.layout.num_parameters, "bf16") / self._bytes_per_step(site)
@@ -300,7 +320,7 @@ class Needs:
 
     def early_merges(self, site: Site) -> list[float]:
         """Return the number of fragment merges per step at the start of a run, until the merge interval reaches H."""
-        due = DueFragments(self._resolved)
+        due = DueFragments(self.resolved_config)
         limit = self._max_merges_per_step(site)
         counts: list[float] = []
         while True:
@@ -323,7 +343,7 @@ class Needs:
         """Estimate how long one learner takes to download the model while the others train."""
         site = site.downstream
         mbit = min(site.learner_mbit, min(site.syncer_mbit, site.connection_mbit) / self.shard_fraction)
-        return self.join * 8 / (_PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
+        return self.late_join * 8 / (_PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
 
     def _max_merges_per_step(self, site: Site) -> float:
         link_limit = self._num_fragments / self.sync_every * _PAYLOAD_FRACTION / self.network_load(site)
@@ -358,7 +378,7 @@ class Needs:
             num_journals * self._max_journal_bytes,
         )
         last_merges = 0 if finishes else self.merges  # the smaller final checkpoint leaves room for them
-        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + last_merges)
+        return self.shard_fraction * ((num_kept + 1) * self.checkpoint + journals + last_merges) + self.held_copy
 
     def disk(self, step_seconds: float, early_merges: Sequence[float] = (), *, finishes: bool = False) -> float:
         """Estimate the peak disk use of syncer shard 0, including the final full checkpoint and the exported model.
@@ -382,7 +402,7 @@ class Needs:
 
     def required_disk(self, shard_index: int) -> int:
         """Return the free disk space without which a syncer shard refuses to start a run."""
-        return required_disk_bytes(self.layout, self._resolved, shard_index)
+        return required_disk_bytes(self.layout, self.resolved_config, shard_index)
 
     def disk_bytes_per_second(self, step_seconds: float) -> tuple[float, float]:
         """Return the mean write rates of the largest shard's journal and checkpoints.
@@ -401,11 +421,14 @@ class Needs:
         until_journal_is_full = self._max_journal_bytes / self.per_step
         return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
 
+    def initial_upload_seconds(self, site: Site, *, is_bf16: bool) -> float:
+        """Return the time in which one learner uploads a base model that the syncer cannot get by itself."""
+        mbit = min(site.learner_mbit, site.syncer_mbit, site.connection_mbit)
+        return self.join * (4 if is_bf16 else 8) / (mbit * 1e6)
+
     def seconds_to_first_merge(self, site: Site, *, is_bf16: bool = False) -> float:
         """Estimate the time until the first merge, including the initial model upload, one step and a round trip."""
-        upload = (
-            self.join * (4 if is_bf16 else 8) / (min(site.learner_mbit, site.syncer_mbit, site.connection_mbit) * 1e6)
-        )
+        upload = self.initial_upload_seconds(site, is_bf16=is_bf16)
         merge = site.seconds(self.uploads / self._num_fragments) + site.downstream.seconds(self.traffic(1))
         return upload + site.step_seconds + merge + 2 * site.round_trip_seconds
 
@@ -479,7 +502,7 @@ def goodput(needs: Needs, site: Site, method: str) -> float:
         step_seconds=(site.step_seconds,),
         chip_hours_between_failures=up_seconds / 3600,
         away_seconds=away_seconds,
-        restart_seconds=unmerged_seconds + needs.join * 8 / (needs.available_mbit(site.downstream) * 1e6),
+        restart_seconds=unmerged_seconds + needs.late_join * 8 / (needs.available_mbit(site.downstream) * 1e6),
         shrink_seconds=_RECONFIGURE_SECONDS,
         grow_seconds=_RECONFIGURE_SECONDS,
         num_sites=site.num_learners,

@@ -14,6 +14,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.syncer.link_policy import allows_lagging
 from hf_diloco.storage.rollback import NUM_EVALUATED, NUM_HOURLY, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
@@ -42,11 +43,12 @@ def num_kept_checkpoints(config: SyncerConfig) -> int:
 
 
 def required_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_index: int) -> int:
-    """Return the disk space that a shard needs in a long run, apart from the tape and any frozen parameters."""
+    """Return the disk space that a shard needs in a long run, without the tape, frozen weights or lagging learners."""
     num_owned = _num_owned_parameters(layout, config, shard_index)
     own = num_owned * checkpoint_bytes_per_parameter(config)
     journal = num_owned * _FP32_BYTES  # this much is kept for learners that are behind
-    kept = num_kept_checkpoints(config) * own + journal
+    initial = num_owned * _FP32_BYTES if allows_lagging(config) else 0
+    kept = num_kept_checkpoints(config) * own + journal + initial
     if shard_index != COORDINATOR:
         return kept + own  # a checkpoint is written before the oldest one is deleted
     # With every fragment: the one that is being written, a sharded run's fallback, and the one that is being uploaded.
