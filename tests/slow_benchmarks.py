@@ -160,12 +160,11 @@ def test_rehearsal_runs(tmp_path):
     assert max(figures(output, "held-out loss: #, against #")) < math.log(len(tokenizer))
 
 
-def test_long_join_downloads_each_fragment_once(tmp_path):
+def test_long_join_downloads_a_compressed_difference(tmp_path):
     output = run_benchmark("public_runs.py --shapes", tmp_path)
-    num_intervals, rate, num_downloads = figures(output, "long join: # intervals at # of the link's rate, # whole")
-    assert num_intervals == pytest.approx(4, abs=0.2)
-    assert rate >= 0.8
-    assert num_downloads == 1
+    num_intervals, share = figures(output, "long join: # intervals, # of the planned")
+    assert num_intervals < 1.25  # the model in fp32 takes 4
+    assert 0 < share <= 1
 
 
 def test_worth_benchmark_reports_stored_runs(tmp_path):

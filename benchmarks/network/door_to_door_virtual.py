@@ -38,16 +38,15 @@ GRID_STEPS = (200, 600, 2000, 6000)
 GRID_UPLOAD_STEPS = (10, 60, 260, 700, 1700)
 STEP_SECONDS = 3.0
 _LINK_SECONDS = 0.02
-_FRAGMENT_SIZE = 1024
 
 
 class StandIn:
     """A model whose parameters move in a fixed direction."""
 
-    def __init__(self, num_fragments: int) -> None:
-        self.shapes = {f"{index}": (_FRAGMENT_SIZE,) for index in range(num_fragments)}
-        self._values = torch.zeros(num_fragments, _FRAGMENT_SIZE)
-        self._direction = torch.randn(_FRAGMENT_SIZE, generator=torch.Generator().manual_seed(0))
+    def __init__(self, num_fragments: int, fragment_size: int = 1024) -> None:
+        self.shapes = {f"{index}": (fragment_size,) for index in range(num_fragments)}
+        self._values = torch.zeros(num_fragments, fragment_size)
+        self._direction = torch.randn(fragment_size, generator=torch.Generator().manual_seed(0))
 
     def begin_step(self, global_step: int) -> None:
         pass

@@ -15,6 +15,7 @@ import argparse
 import sys
 from collections import Counter
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -22,8 +23,10 @@ from torch import Tensor
 from hf_diloco.cli.options import as_flags
 from hf_diloco.protocol import messages as ms
 from hf_diloco.simulate.plan import Needs, Site, recommended
-from hf_diloco.simulate.taped_run import TokenCounter
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "network"))
+from door_to_door_virtual import StandIn
 
 _FRAGMENT_SIZE = 128  # one block of the compressed wire formats
 _ROUND_TRIP_SECONDS, _SPREAD = 0.1, 0.05
@@ -72,26 +75,12 @@ SHAPES = {
 LONG_JOIN = Shape(7 * 10**9, 3, 20.0, 116, 116)
 
 
-class StandIn(TokenCounter):
-    """A model of zeros that counts the tokens it has trained on."""
-
-    def __init__(self, num_fragments: int) -> None:
-        super().__init__(num_fragments)
-        self.shapes = dict.fromkeys(self.shapes, (_FRAGMENT_SIZE,))
-        self.num_tokens = 0
-
-    def end_step(self) -> int:
-        num_tokens = super().end_step()
-        self.num_tokens += num_tokens
-        return num_tokens
-
-
 class ScaledRun(VirtualRun):
     """A virtual run whose transfers take as long as those of the planned model."""
 
     def __init__(self, needs: Needs, speeds: list[Speed]) -> None:
         self._layout = layout = needs.layout
-        self.models = [StandIn(layout.num_fragments) for _ in speeds]
+        self.models = [StandIn(layout.num_fragments, _FRAGMENT_SIZE) for _ in speeds]
         self.tokens_merged = 0.0
         self.began_at: dict[int, float] = {}  # by learner
         self.join_bytes: Counter[int] = Counter()  # by learner, before its first step
@@ -108,16 +97,22 @@ class ScaledRun(VirtualRun):
 
     @property
     def merged_share(self) -> float:
-        return self.tokens_merged / sum(model.num_tokens for model in self.models)
+        return self.tokens_merged / sum(process.tokens for process in self.processes)
 
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         if isinstance(message, ms.Hello):  # flow control takes the size of the model from this message
             message = replace(message, shapes=tuple(self._layout.shapes.items()))
         elif isinstance(message, ms.Stamped):  # so the measurements of the link must be of that size too
-            sent_at, num_bytes, download = message.stamp
-            stamp = ms.Stamp(sent_at, round(num_bytes / self._scale), download and download * self._scale)
-            message = replace(message, stamp=stamp)
+            message = replace(message, stamp=self._full_size(message.stamp))
         super().receive(learner, message, payload)
+
+    def _full_size(self, stamp: ms.Stamp) -> ms.Stamp:
+        download, last = stamp.download_seconds_per_byte, stamp.last_payload
+        return stamp._replace(
+            num_bytes=round(stamp.num_bytes / self._scale),
+            download_seconds_per_byte=download and download * self._scale,
+            last_payload=last and (last[0], round(last[1] / self._scale)),
+        )
 
     def send(self, learner_ids: list[int], message: ms.Message, payload: Tensor | None = None) -> None:
         if isinstance(message, ms.Start):
