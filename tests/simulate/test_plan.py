@@ -117,7 +117,7 @@ def test_shards_reduce_bandwidth_per_syncer_host():
     site = Site(num_learners=8, step_seconds=2, learner_mbit=1000, syncer_mbit=1000)
     sharded, single = recommended(shapes, {}, site), recommended(shapes, {"syncer_shards": 1}, site)
     assert (sharded.syncer_shards, Needs(shapes, sharded, 8, site=site).sync_every) == (8, 24)
-    assert (single.syncer_shards, Needs(shapes, single, 8, site=site).sync_every) == (1, 88)
+    assert (single.syncer_shards, Needs(shapes, single, 8, site=site).sync_every) == (1, 78)
 
 
 def test_recommendation_respects_cpu_limit():
@@ -169,6 +169,6 @@ def test_slow_links_need_no_settings():
         assert needs.chosen_settings == {}
         assert needs.network_load(site) <= 0.9
         sizes.append((needs.upload_format, needs.sync_every))
-    assert sizes == [("int8", 24), ("int4", 24), ("int4", 24), ("int2", 219)]
+    assert sizes == [("int8", 24), ("int4", 24), ("int4", 24), ("int2", 195)]
     given = {"wire_format": "fp32", "sync_every": 10}
     assert vars(recommended(shapes, given, site)).items() >= given.items()

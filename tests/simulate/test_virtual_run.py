@@ -223,3 +223,16 @@ def test_initial_upload_takes_the_time_of_the_link(uploads_base, seconds):
     virtual = VirtualRun(SyncerConfig(total_steps=2), [Counting()], speeds, uploads_base=uploads_base)
     virtual.run()
     assert virtual.processes[0].milestones.first_step_at == pytest.approx(seconds, abs=1)
+
+
+def test_tape_does_not_depend_on_the_real_clock(monkeypatch):
+    def tape(real_seconds):
+        lines = []
+        data = DataSpec("rows", "random", epoch_size=30, step_size=1, num_epochs=1)
+        with monkeypatch.context() as patch:
+            patch.setattr("time.monotonic", lambda: real_seconds)
+            models, config = [Counting(), Counting()], SyncerConfig(eval_every=5)
+            VirtualRun(config, models, [Speed()] * 2, lambda _, **fields: lines.append(fields), data=data).run()
+        return lines
+
+    assert tape(0.0) == tape(1e9)
