@@ -43,15 +43,15 @@ NO_ROUND = RoundId(0, 0)
 class Shares(NamedTuple):
     """How much the updates of one merge count. See :mod:`hf_diloco.protocol.syncer.shares`."""
 
-    num_learners: int  # that are working, in this merge or not; it determines the momentum and the boost
-    step_scale: float = 1.0  # multiplies the outer step
-    diverged_share: float = 0.0  # how far the parameters move toward the mean of the diverged learners
+    num_learners: int  # This many learners are working, which determines the momentum and the boost.
+    step_scale: float = 1.0  # The outer step is multiplied by this.
+    diverged_share: float = 0.0  # The parameters move this far toward the mean of the diverged learners.
 
 
 class Formats(NamedTuple):
     """The wire formats of one merge."""
 
-    upload: str  # the least precise among its updates
+    upload: str  # This is the least precise format among its updates.
     download: str
 
 
@@ -83,9 +83,9 @@ class Stamp(NamedTuple):
 
     sent_at: float
     num_bytes: int
-    download_seconds_per_byte: float | None = None  # from a learner that has measured it
-    last_payload: tuple[float, int] | None = None  # from a learner: `sent_at` and `num_bytes` of its latest payload
-    arrived_at: float | None = None  # on the receiver's clock; set by its link, before the message waits in a queue
+    download_seconds_per_byte: float | None = None  # A learner sends this once it has measured it.
+    last_payload: tuple[float, int] | None = None  # A learner adds the time and the size of its latest payload.
+    arrived_at: float | None = None  # The receiver's link sets this, before the message waits in a queue.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,31 +102,31 @@ class Stamped:
 class Hello:
     """The learner's first message on every connection."""
 
-    incarnation: str  # unique per learner process and run; unchanged by reconnecting
-    host: str  # hostname and pid, for log messages
-    shapes: tuple[tuple[str, tuple[int, ...]], ...]  # canonical name and shape of each trainable tensor
-    constants_digest: str  # hash of the frozen parameters and persistent buffers
-    earlier_digest: str = ""  # the same as release 0.5.0 computed it, if that differs
-    total_steps: int | None  # from the training script; None accepts the syncer's value
-    steps_from_epochs: bool = False  # total_steps is derived from epochs, so it may differ from the run's
-    num_shards: int | None  # passed to shard_dataset; None if it was not called
-    library_version: str  # hf_diloco.__version__
-    global_step: int  # 0 for a new process
-    held: tuple[Version, ...]  # version of each fragment; empty for a new process
-    applied_at: tuple[int, ...] = ()  # the inner step at which each version was applied
-    apply_lag_steps: int = 0  # extra inner steps that its ranks need to share a global update before applying it
-    data: DataSpec | None = None  # the training set, if the syncer should distribute it
-    bookmark: str = ""  # from the `DataLease` that its checkpoint holds
-    resumed_at: int = 0  # the global step of its checkpoint
-    run_key: str = ""  # of the last `Welcome`, or before that of its checkpoint
-    kept: tuple[int, ...] = ()  # the fragments whose version was applied with `Applied.keeps_local`
+    incarnation: str  # This identifies the learner process and its run, and stays the same after reconnecting.
+    host: str  # Log messages show this hostname and pid.
+    shapes: tuple[tuple[str, tuple[int, ...]], ...]  # Each trainable tensor has a canonical name and a shape.
+    constants_digest: str  # This is a hash of the frozen parameters and persistent buffers.
+    earlier_digest: str = ""  # An earlier release computed this hash instead, if it is not empty.
+    total_steps: int | None  # The script asks for this many steps. With `None`, it accepts the syncer's value.
+    steps_from_epochs: bool = False  # `total_steps` is derived from epochs, so it may differ from the run's.
+    num_shards: int | None  # The script passed this to `shard_dataset`, if it called that.
+    library_version: str  # This is `hf_diloco.__version__`.
+    global_step: int  # A new process sends 0.
+    held: tuple[Version, ...]  # The learner holds these versions of the fragments. A new process holds none.
+    applied_at: tuple[int, ...] = ()  # It applied each version at this inner step.
+    apply_lag_steps: int = 0  # Its ranks need this many extra steps to share a global update before applying it.
+    data: DataSpec | None = None  # The syncer should distribute this training set.
+    bookmark: str = ""  # Its checkpoint holds this `DataLease.bookmark`.
+    resumed_at: int = 0  # Its checkpoint was saved at this global step.
+    run_key: str = ""  # This comes from the last `Welcome`, or before that from its checkpoint.
+    kept: tuple[int, ...] = ()  # These fragments were applied with `Applied.keeps_local`.
     roundings: tuple[Rounding | None, ...] = ()  # Each fragment has the `Applied.rounding` of its version.
     download_seconds_per_byte: float | None = None  # The learner measured this on its previous connection.
-    weights_digest: str = ""  # equal for learners that loaded the same weights; empty if unknown
-    has_base_files: bool = False  # its weights may be those of safetensors files, which the syncer could get itself
-    saved_work: SavedWork | None = None  # of its checkpoint, until it has received global parameters
-    training: TrainingSpec | None = None  # None if the optimizer is unknown
-    schedule: tuple[Schedule, int] | None = None  # of its last `ScheduleApplied`, which may have been lost
+    weights_digest: str = ""  # Learners that loaded the same weights send the same digest. It is empty if unknown.
+    has_base_files: bool = False  # Its weights may come from safetensors files that the syncer can get itself.
+    saved_work: SavedWork | None = None  # It offers the work of its checkpoint until it has global parameters.
+    training: TrainingSpec | None = None  # This is `None` if the optimizer is unknown.
+    schedule: tuple[Schedule, int] | None = None  # This repeats its last `ScheduleApplied`, which may be lost.
 
     @property
     def continues_checkpoint(self) -> bool:
@@ -145,16 +145,16 @@ class Probe(Stamped):
     """Measures the upload, and the download when the syncer echoes it. One without a payload announces the others."""
 
     num_bytes: int = 0
-    is_result: bool = False  # answers the last echo, so that its stamp reports the download rate
+    is_result: bool = False  # This probe answers the last echo, so that its stamp reports the download rate.
 
 
 class BaseTensor(NamedTuple):
     """A tensor of a learner's model that still has the values of a safetensors file."""
 
     name: str
-    path: str  # of the file on the learner's host; a path in the Hub's cache also names the model and its revision
-    key: str  # of the tensor in the file
-    dtype: str  # that it was converted to while loading, as in "bfloat16"
+    path: str  # The learner's host has the file here. A path in the Hub's cache also names the model and revision.
+    key: str  # The tensor has this name in the file.
+    dtype: str  # It was converted to this type while loading, such as "bfloat16".
     num_values: int
     digest: str
 
@@ -163,7 +163,7 @@ class BaseTensor(NamedTuple):
 class OfferBase:
     """Lists the tensors that the syncer may find elsewhere. Its empty payload keeps it behind the probes."""
 
-    name: str  # the Hub id or the directory that the script has loaded
+    name: str  # The script has loaded this Hub id or directory.
     tensors: tuple[BaseTensor, ...]
 
 
@@ -173,7 +173,7 @@ class SupplyFragment:
 
     fragment_index: int
     wire_format: Literal["fp32", "bf16"] = "fp32"
-    omitted: tuple[str, ...] = ()  # the tensors that the payload leaves out, because the syncer has them
+    omitted: tuple[str, ...] = ()  # The payload leaves out these tensors, because the syncer has them.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,11 +181,11 @@ class SupplyConstant:
     """Transfers one frozen parameter or persistent buffer. The payload contains the tensor's bytes."""
 
     name: str
-    dtype: str  # as in "float32"
+    dtype: str  # This is a name such as "float32".
     shape: tuple[int, ...]
-    is_running: bool = False  # a batch norm statistic, which changes during training
-    is_bf16: bool = False  # the payload is bf16, which holds these fp32 values exactly
-    is_omitted: bool = False  # the payload is empty, because the syncer has the tensor
+    is_running: bool = False  # The tensor is a batch norm statistic, which changes during training.
+    is_bf16: bool = False  # The payload is bf16, which holds these fp32 values exactly.
+    is_omitted: bool = False  # The payload is empty, because the syncer has the tensor.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,7 +193,7 @@ class Statistic:
     """Uploads the raw bytes of a buffer that changed during training. Sent when a learner finishes or leaves."""
 
     name: str
-    dtype: str  # as in "float32"
+    dtype: str  # This is a name such as "float32".
     shape: tuple[int, ...]
 
 
@@ -208,7 +208,7 @@ class SupplyFile:
 class Supplied:
     """Marks the end of the initial model transfer. Sent with an empty payload so it cannot overtake earlier data."""
 
-    global_step: int = 0  # the step of the checkpoint that the parameters come from
+    global_step: int = 0  # The parameters come from a checkpoint of this step.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -216,17 +216,17 @@ class Progress(Stamped):
     """A learner's progress report, sent at most 20 times per second."""
 
     global_step: int
-    steps: int  # inner steps done by this process
-    tokens: int  # tokens trained by this process
-    step_seconds: float  # moving average of the inner step time
-    loss: float | None = None  # the latest training loss
-    finished: bool = False  # training has ended and the learner waits for the final parameters
-    tokens_overwritten: int = 0  # tokens of discarded local progress, averaged over fragments
-    paused_seconds: float = 0.0  # total time that the training thread has spent on synchronization
-    tokens_accounted: int = 0  # tokens that the learner has seen merged or has discarded, averaged over fragments
-    learning_rate: float | None = None  # of its latest step; the largest among the parameter groups
+    steps: int  # This process has completed this many inner steps.
+    tokens: int  # Those steps had this many tokens.
+    step_seconds: float  # This is a moving average of the inner step time.
+    loss: float | None = None  # This is the latest training loss.
+    finished: bool = False  # Training has ended and the learner waits for the final parameters.
+    tokens_overwritten: int = 0  # This many tokens of local progress were discarded, averaged over fragments.
+    paused_seconds: float = 0.0  # The training thread has spent this long on synchronization in total.
+    tokens_accounted: int = 0  # This many tokens are merged or discarded, averaged over fragments.
+    learning_rate: float | None = None  # This is the largest rate among the parameter groups in the latest step.
     is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
-    phase_seconds: tuple[float, float, float] | None = None  # that this process spent starting, training and finishing
+    phase_seconds: tuple[float, float, float] | None = None  # It has spent this long starting, training and finishing.
     expects_end: bool = False  # It estimates that all tokens are trained, and waits for `Stop` or `SetSchedule`.
 
 
@@ -234,7 +234,7 @@ class Progress(Stamped):
 class Alive:
     """Reports that the training thread is working or waiting for the run, although it may take no steps."""
 
-    begins_evaluation: bool = False  # the one that :class:`Evaluate` asked for
+    begins_evaluation: bool = False  # The learner begins the evaluation that `Evaluate` asked for.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -243,14 +243,14 @@ class Update(Stamped):
 
     round: RoundId
     fragment_index: int
-    update_id: str  # derived from the learner incarnation and the round, so a resent update has the same id
-    steps: int  # inner steps that no earlier merge includes
+    update_id: str  # The id is derived from the learner's incarnation and the round, so a resent update keeps it.
+    steps: int  # The update holds this many inner steps, which no earlier merge includes.
     tokens: int
-    anchor: Version  # the base version; the payload is the encoded ``anchor - value``
+    anchor: Version  # The payload is this version's value minus the learner's parameters.
     wire_format: str
-    held_seconds: float  # time from receiving the request to the step boundary that answered it
-    at_step: int = 0  # inner steps completed by this process
-    diverged_at: int | None = None  # if the learner has diverged, the last outer step that its parameters include
+    held_seconds: float  # The request waited this long for the step boundary that answered it.
+    at_step: int = 0  # This process had completed this many inner steps.
+    diverged_at: int | None = None  # If the learner has diverged, its parameters include merges up to this step.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -259,9 +259,9 @@ class Applied(Stamped):
 
     fragment_index: int
     version: Version
-    digest: str  # computed by the learner from its copy
-    at_step: int = 0  # inner steps completed by this process
-    keeps_local: bool = False  # the learner has diverged, so only its anchor changed
+    digest: str  # The learner has computed this from its copy.
+    at_step: int = 0  # This process had completed this many inner steps.
+    keeps_local: bool = False  # The learner has diverged, so only its anchor changed.
     rounding: Rounding | None = None  # The learner repeats that of the `Publication`.
 
 
@@ -269,15 +269,15 @@ class Applied(Stamped):
 class WasReset:
     """Reports when the learner was reset to the global parameters, so that a replay can repeat it."""
 
-    at_step: int  # inner steps completed by this process
+    at_step: int  # This process had completed this many inner steps.
 
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduleApplied:
     """Acknowledges a :class:`SetSchedule`, and reports when it took effect, so that a replay can repeat it."""
 
-    schedule: Schedule  # with the progress at that step
-    at_step: int  # inner steps completed by this process
+    schedule: Schedule  # Its progress is that at `at_step`.
+    at_step: int  # This process had completed this many inner steps.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -285,7 +285,7 @@ class NeedFull:
     """Requests a full copy of a fragment. Sent when a global update has a mismatched base version or checksum."""
 
     fragment_index: int
-    held: Version | None = None  # set if only the base was wrong, so that a difference from this version is enough
+    held: Version | None = None  # If only the base was wrong, a difference from this version is enough.
     digest: str = ""  # After an offer, the learner can add a difference to the parameters with this digest.
 
 
@@ -296,17 +296,17 @@ class NeedConstants:
     The syncer replies with one ``SupplyConstant`` message per tensor, followed by ``Supplied``.
     """
 
-    digests: tuple[tuple[str, str], ...]  # name and hash of each constant that the learner would replace
+    digests: tuple[tuple[str, str], ...]  # Each constant that the learner would replace has its name and hash here.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluated:
     """Reports a learner's evaluation results, in reply to :class:`Evaluate`."""
 
-    outer_step: int  # the latest outer step known to the learner
-    loss: float | None  # None if the learner has no evaluation dataset
-    score: float | None  # selects the best model; lower is better
-    digests: tuple[str, ...] = ()  # of the evaluated fragments, in a final evaluation
+    outer_step: int  # This is the latest outer step that the learner knows of.
+    loss: float | None  # This is `None` if the learner has no evaluation dataset.
+    score: float | None  # The model with the lowest score is the best.
+    digests: tuple[str, ...] = ()  # A final evaluation names the digests of the fragments that it evaluated.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -318,12 +318,12 @@ class Staying:
 class DataReport:
     """Reports the data used by a learner's latest steps. It is sent before the updates that include those steps."""
 
-    first_record: int  # the index of ``steps[0]`` among all records of this process
+    first_record: int  # `steps[0]` has this index among all records of this process.
     steps: tuple[StepData, ...] = ()
-    held: Spans | None = None  # leased positions not yet read; None if unchanged
-    epoch_ends: tuple[int, ...] = ()  # set when the learner finds a new epoch end in a stream
-    is_settled: bool = False  # no step is left to merge
-    settled_until: int = 0  # all inner steps up to this one are merged or discarded
+    held: Spans | None = None  # These leased positions are not read yet. `None` means that they are unchanged.
+    epoch_ends: tuple[int, ...] = ()  # This is set when the learner finds a new end of an epoch in a stream.
+    is_settled: bool = False  # No step is left to merge.
+    settled_until: int = 0  # All inner steps up to this one are merged or discarded.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -331,22 +331,22 @@ class DataRequest(DataReport):
     """A data report that also requests more training data. Each learner has at most one request in flight."""
 
     number: int
-    num_wanted: int  # positions
-    is_waiting: bool = False  # the learner is out of data and its last lease was empty
-    file_wants: tuple[FileWant, ...] = ()  # instead of num_wanted, for a stream of files
-    file_ends: tuple[int, ...] = ()  # positions at which files have ended since the last request
+    num_wanted: int  # The learner asks for this many positions.
+    is_waiting: bool = False  # The learner is out of data and its last lease was empty.
+    file_wants: tuple[FileWant, ...] = ()  # For a stream of files, this replaces `num_wanted`.
+    file_ends: tuple[int, ...] = ()  # Files have ended at these positions since the last request.
     wants_bookmark: bool = False
-    attempt: DataFault | None = None  # watched positions in use, which are blamed if the process is lost
-    faults: tuple[DataFault, ...] = ()  # since the last request
+    attempt: DataFault | None = None  # These watched positions are in use, and are blamed if the process is lost.
+    faults: tuple[DataFault, ...] = ()  # These faults have occurred since the last request.
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainedExamples:
     """Reports a sample of the examples that a learner has trained on since its previous report."""
 
-    digests: tuple[int, ...]  # all those that are below the limit
+    digests: tuple[int, ...]  # The sample holds every digest that is below `limit`.
     limit: int
-    is_verified: bool = False  # it leases data that the syncer does not shuffle, and a position determines the example
+    is_verified: bool = False  # It leases data that the syncer does not shuffle, and a position fixes the example.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -354,7 +354,7 @@ class Leaving:
     """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
 
     reason: str
-    preempted: bool = False  # as in `Goodbye`, for which a preempted learner may have no time left
+    preempted: bool = False  # This repeats `Goodbye.preempted`, for which a preempted learner may have no time left.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -362,8 +362,8 @@ class Goodbye:
     """The last message before a learner disconnects. Sent with an empty payload so it cannot overtake updates."""
 
     reason: str
-    for_good: bool = True  # False if the learner is expected to restart, in which case the run waits for it
-    preempted: bool = False  # it is shutting down after a signal
+    for_good: bool = True  # Otherwise the learner is expected to restart, and the run waits for it.
+    preempted: bool = False  # It is shutting down after a signal.
     is_early_stop: bool = False  # Its script has ended the training, as with early stopping.
     is_eviction: bool = False  # The syncer has written this message on the learner's behalf.
 
@@ -375,27 +375,27 @@ class Goodbye:
 class Welcome(Stamped):
     """Admits the learner and sends it the run's settings."""
 
-    incarnation: int  # of the syncer
-    num_fragments: int  # P
-    sync_every: int  # H
-    outer_step: int  # t
+    incarnation: int  # This counts the syncer processes of the run.
+    num_fragments: int  # The paper calls this P.
+    sync_every: int  # The paper calls this H.
+    outer_step: int  # The paper calls this t.
     total_steps: int
-    on_arrival: str  # "carry" or "overwrite"
+    on_arrival: str  # This is "carry" or "overwrite".
     wire_format: str
-    expected_learners: int  # the run starts when this many learners hold the initial parameters
-    start_timeout_seconds: float  # or this long after the first one does
+    expected_learners: int  # The run starts when this many learners hold the initial parameters.
+    start_timeout_seconds: float  # At the latest, it starts this long after the first learner holds them.
     local_mix: float = 0.0
     save_every: int | None = None
-    data: DataPlan | None = None  # None: the learner samples its data itself
+    data: DataPlan | None = None  # Without a plan, the learner samples its data itself.
     syncer_shards: int = 1
-    shares_constants: bool = False  # the syncer answers NeedConstants
-    legacy_digest: str = ""  # of a run that an earlier release started; the learner checks its frozen tensors itself
-    run_key: str = ""  # identifies the run and its length, so it changes after an extension or a rollback
+    shares_constants: bool = False  # The syncer answers NeedConstants.
+    legacy_digest: str = ""  # In a run of an earlier release, the learner compares its frozen tensors with this.
+    run_key: str = ""  # This identifies the run and its length, so it changes after an extension or a rollback.
     ancestry: Ancestry = field(default_factory=Ancestry)
-    weight_decay_factor: float = 1.0  # until the first `SetSchedule`; see learner/weight_decay.py
-    legacy_decay: bool = False  # scale the decay of the same optimizers as release 0.5
-    total_tokens: int | None = None  # if set, `Schedule.progress` ends training instead of `total_steps`
-    probe_bytes: int = 0  # the size of each `Probe` that the learner should send
+    weight_decay_factor: float = 1.0  # This applies until the first `SetSchedule`. See learner/weight_decay.py.
+    legacy_decay: bool = False  # The learner scales the decay of the same optimizers as release 0.5.
+    total_tokens: int | None = None  # If this is set, `Schedule.progress` ends training instead of `total_steps`.
+    probe_bytes: int = 0  # The learner should send probes of this size.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -403,22 +403,22 @@ class SetSchedule:
     """Replaces a learner's schedule at its next step boundary."""
 
     schedule: Schedule
-    at_step: int  # the learner's inner step that the progress refers to
+    at_step: int  # The progress refers to this inner step of the learner.
 
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointAhead:
     """Tells a joining learner that its checkpoint holds steps that the run lacks. It precedes all publications."""
 
-    accounted: tuple[Work, ...] = ()  # by fragment, the work that is already merged; empty if the rest is lost
+    accounted: tuple[Work, ...] = ()  # Each fragment already includes this work. If it is empty, the rest is lost.
 
 
 @dataclass(frozen=True, kw_only=True)
 class SendValues:
     """Requests the initial parameters from the first learner."""
 
-    wants_offer: bool = False  # the learner answers with `OfferBase` instead, and is then asked again
-    omitted: tuple[str, ...] = ()  # the offered tensors that the syncer has found
+    wants_offer: bool = False  # The learner answers with `OfferBase` instead, and is then asked again.
+    omitted: tuple[str, ...] = ()  # The syncer has found these offered tensors.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -435,17 +435,17 @@ class SendContentKeys:
 class Refused:
     """Tells a learner that the syncer has rejected it, and why."""
 
-    reason: str  # the cause and the remedy
+    reason: str  # The text gives the cause and the remedy.
     is_evicted: bool = False
-    is_run_lost: bool = False  # the learner may hold the only current model
-    is_final: bool = False  # the same command would be rejected again
+    is_run_lost: bool = False  # The learner may hold the only current model.
+    is_final: bool = False  # The same command would be rejected again.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Start:
     """Tells a learner to start training. It is sent once enough learners have the initial parameters."""
 
-    outer_step: int  # the current outer step
+    outer_step: int  # The run has reached this step.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -454,9 +454,9 @@ class Ask(Stamped):
 
     round: RoundId
     fragment_index: int
-    version: Version = _NO_VERSION  # the current one, which a diverged learner must hold before it answers
-    wire_format: str = ""  # of the update; empty for that of `Welcome`
-    interval_steps: int = 0  # between this learner's updates of a fragment, if the links make that longer than H
+    version: Version = _NO_VERSION  # A diverged learner must hold this version, the current one, before it answers.
+    wire_format: str = ""  # The update uses this format, or that of `Welcome` if it is empty.
+    interval_steps: int = 0  # If links make it longer than H, this learner's updates of a fragment are so far apart.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -464,18 +464,18 @@ class DataLease:
     """Assigns ranges of training examples to a learner, in reply to a :class:`DataRequest`."""
 
     number: int
-    leases: tuple[Lease, ...]  # for this learner alone
-    is_scarce: bool  # the free positions or files are running out
-    spare: tuple[Spare, ...]  # in case the next lease is late
-    readers: tuple[int, ...]  # the learners that share the dataset
-    progress: int  # positions that they have read
-    num_resolved: int  # number of this learner's records that it need not send again
-    is_complete: bool  # the run has completed its epochs
-    revoked: Spans = ()  # held positions that are no longer this learner's to read
-    watched: Spans = ()  # held positions that may have caused a failure; see DataRequest.attempt
-    bookmark: str = ""  # the first line of the run's bookmark, on request; see data/leases/bookmark.py
-    bookmark_files: str = ""  # its second line, if that has changed
-    starts_pass_early: bool = False  # a reader leaves the rest of a pass to others; see data/leases/file_leases.py
+    leases: tuple[Lease, ...]  # These are for this learner alone.
+    is_scarce: bool  # The free positions or files are running out.
+    spare: tuple[Spare, ...]  # The learner may read these if the next lease is late.
+    readers: tuple[int, ...]  # These learners share the dataset.
+    progress: int  # They have read this many positions.
+    num_resolved: int  # The learner need not send this many of its records again.
+    is_complete: bool  # The run has completed its epochs.
+    revoked: Spans = ()  # The learner must no longer read these positions that it holds.
+    watched: Spans = ()  # These held positions may have caused a failure. See `DataRequest.attempt`.
+    bookmark: str = ""  # On request, this is the first line of the run's bookmark. See data/leases/bookmark.py.
+    bookmark_files: str = ""  # This is its second line, if that has changed.
+    starts_pass_early: bool = False  # A reader leaves the rest of a pass to others; see data/leases/file_leases.py.
 
     @property
     def spans(self) -> Spans:
@@ -487,8 +487,8 @@ class DataLease:
 class Evaluate:
     """Requests an evaluation of the global model at the learner's next step boundary."""
 
-    best_score: float | None  # of the previous evaluations
-    is_final: bool = False  # it answers :class:`Staying`
+    best_score: float | None  # This is the lowest score of the previous evaluations.
+    is_final: bool = False  # This request answers `Staying`.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -503,7 +503,7 @@ class UpdateRefused:
     round: RoundId
     fragment_index: int
     reason: str
-    start_over: bool  # discard local progress and continue from the global parameters
+    start_over: bool  # The learner must discard its local progress and continue from the global parameters.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -512,7 +512,7 @@ class RoundClosed:
 
     round: RoundId
     fragment_index: int
-    is_missed: bool = False  # the recipient's update has not arrived; if it does, another `RoundClosed` confirms that
+    is_missed: bool = False  # The recipient's update has not arrived. If it does, another `RoundClosed` follows.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -527,16 +527,16 @@ class Publication(Stamped):
 
     fragment_index: int
     version: Version
-    base: Version | None  # None: the payload is the full value
-    merged_updates: tuple[tuple[int, str], ...]  # by learner id, the last update merged into this fragment
+    base: Version | None  # The payload is relative to this version, if `is_difference` is true.
+    merged_updates: tuple[tuple[int, str], ...]  # The fragment includes these last updates, by learner id.
     is_offer: bool = False
-    closed_round: RoundId | None  # the fragment's newest closed round; older unmerged updates will never be merged
-    # learners in the latest merge; this field and the following ones are set with the payload
+    closed_round: RoundId | None  # Unmerged updates up to this round will never be merged.
+    # The latest merge had this many learners. This field and the following ones are set with the payload.
     num_participants: int = 0
-    wire_format: str = ""  # of the value, or of the last difference
-    earlier_formats: tuple[str, ...] = ()  # of the differences before the last
-    digest: str = ""  # of the value after applying
-    keeps_local: bool | None = None  # a replay dictates `Applied.keeps_local`
+    wire_format: str = ""  # The value, or the last difference, has this format.
+    earlier_formats: tuple[str, ...] = ()  # The differences before the last have these formats.
+    digest: str = ""  # The learner's copy must have this digest afterwards.
+    keeps_local: bool | None = None  # A replay sets this to make the learner repeat the recorded `Applied.keeps_local`.
     catch_up: CatchUp | None = None  # This is set if the payload is made for one learner.
     rounding: Rounding | None = None  # This is set if the payload only approximates the version.
 
@@ -557,7 +557,7 @@ class Stop:
 class Suspend:
     """Tells a learner to merge its steps, save a checkpoint and exit, because the run is stopped before its end."""
 
-    seconds: float  # for which the syncer still merges updates
+    seconds: float  # The syncer merges updates for this much longer.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -574,7 +574,7 @@ class Released:
     The optional payload contains the model's final buffers in safetensors format.
     """
 
-    uploads: bool = False  # whether this learner pushes the model to the Hub
+    uploads: bool = False  # This learner pushes the model to the Hub.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -591,9 +591,9 @@ class ShardEndpoint(NamedTuple):
     """The address at which learners reach a syncer shard."""
 
     shard_index: int
-    host: str  # empty: the coordinator's host
+    host: str  # If this is empty, the shard runs on the coordinator's host.
     port: int
-    fingerprint: str | None  # of its TLS certificate
+    fingerprint: str | None  # Its TLS certificate has this fingerprint.
 
 
 @dataclass(frozen=True, kw_only=True)

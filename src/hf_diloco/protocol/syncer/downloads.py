@@ -1,6 +1,6 @@
 """Decides what each learner downloads, and when.
 
-A learner that *keeps up* receives the difference of every merge, and holds the same bits as all others that do. If it
+A learner that *keeps up* receives the difference of every merge, and holds identical parameters to all that do. If it
 misses some and its link is fast, it receives the whole fragment. On a slow link it *lags* instead: the syncer stores
 the exact copy that the learner holds, and sends one rounded difference from that copy whenever the link is free. The
 rounding error is part of the next difference. A learner that joins late starts in the same way, from the base model.
