@@ -174,8 +174,8 @@ def test_worth_benchmark_reports_stored_runs(tmp_path):
     assert 0 < loss < UNTRAINED_LOSS
 
 
-def test_door_to_door_benchmark_runs(tmp_path):
-    output = run_benchmark("door_to_door.py new cloud --steps 60 --upload-steps 20", tmp_path, may_miss_target=True)
+def test_whole_job_benchmark_runs(tmp_path):
+    output = run_benchmark("whole_job.py new cloud --steps 60 --upload-steps 20", tmp_path, may_miss_target=True)
     assert 0 < figures(output, "The speedup is #,")[0] < 2
     base, alone, saved = figures(output, "base #, one machine #, saved #")
     assert max(alone, saved) < base

@@ -74,7 +74,7 @@ def test_faulty_learner_benchmark_runs(tmp_path):
 
 @pytest.mark.parametrize("layout", ["cloud", "homes", "together"])
 def test_two_homes_finish_sooner_than_one_machine_and_as_planned(layout, tmp_path):
-    output = run_benchmark(f"door_to_door_virtual.py {layout}", tmp_path)
+    output = run_benchmark(f"whole_job_virtual.py {layout}", tmp_path)
     assert figures(output, "plan expects #") == pytest.approx(figures(output, "written at #"), rel=0.15)
     assert figures(output, "and # until every")[0] > 1.2
     assert 1.5 < figures(output, "The speedup is #,")[0] < 2

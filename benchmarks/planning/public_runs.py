@@ -26,7 +26,7 @@ from hf_diloco.simulate.plan import Needs, Site, recommended
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "network"))
-from door_to_door_virtual import StandIn
+from whole_job_virtual import StandIn
 
 _FRAGMENT_SIZE = 128  # one block of the compressed wire formats
 _ROUND_TRIP_SECONDS, _SPREAD = 0.1, 0.05

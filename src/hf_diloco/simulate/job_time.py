@@ -1,6 +1,6 @@
 """Estimates the time from the first call of ``train()`` until the model is written.
 
-All learners start together with the base model, and share the data. `benchmarks/network/door_to_door_virtual.py`
+All learners start together with the base model, and share the data. `benchmarks/network/whole_job_virtual.py`
 compares the estimates with simulated runs.
 """
 

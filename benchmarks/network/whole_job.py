@@ -2,15 +2,15 @@
 
 An unedited TRL script trains all weights on Python's reference manual, with the two commands of the README. The time
 runs from the first call of `train()` until the syncer has written the model. Every host has the base model, and
-door_to_door_virtual.py describes the layouts. Steps are padded with sleep, because the hosts share this machine.
+whole_job_virtual.py describes the layouts. Steps are padded with sleep, because the hosts share this machine.
 One machine trains without the padding, which is then added to its time.
 
 By default, the model is a random Llama of 4 M parameters, and the links are scaled down with it. `--main-job` instead
 fine-tunes a Hub model on links of 20 Mbit/s up and 100 down. Exits with 1 if a healthy learner was disconnected, or if
 the speedup is below 0.75 per machine, or 0.6 until every `train()` has returned. Needs root, gcc and iproute2.
 
-    python benchmarks/network/door_to_door.py NEW_DIRECTORY homes
-    python benchmarks/network/door_to_door.py NEW_DIRECTORY cloud --main-job
+    python benchmarks/network/whole_job.py NEW_DIRECTORY homes
+    python benchmarks/network/whole_job.py NEW_DIRECTORY cloud --main-job
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from pydoc_data.topics import topics
 
 import torch
 import transformers
-from door_to_door_jobs import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, planned_steps
 from emulated_hosts import CLI, Hosts, emulated_hosts
 from emulated_path import Link, far_address
 from huggingface_hub import snapshot_download
+from whole_job_layouts import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, planned_steps
 
 from hf_diloco.storage.tape import read_tape
 
@@ -97,7 +97,7 @@ class Job:
         self._patience_seconds = 5 * options.steps * options.step_seconds + _SPARE_SECONDS
 
     def _script(self, name: str, step_seconds: float) -> list[object]:
-        path, options = Path(__file__).absolute().with_name("door_to_door_train.py"), self._options
+        path, options = Path(__file__).absolute().with_name("whole_job_train.py"), self._options
         return [path, options.model, name, "--step-seconds", step_seconds, "--learning-rate", options.learning_rate]
 
     def _times(self, name: str) -> dict[str, list[float]]:

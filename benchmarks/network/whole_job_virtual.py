@@ -13,9 +13,9 @@ By default, the learners hold a stand-in model, and only the time is measured. W
 Llama of the quality benchmark, which needs `apt-get install dict-gcide`. *Progress* is the fall of the saved model's
 held-out loss, divided by that of data-parallel training with as many machines on the same examples.
 
-    python benchmarks/network/door_to_door_virtual.py
-    python benchmarks/network/door_to_door_virtual.py cloud homes together --grid
-    python benchmarks/network/door_to_door_virtual.py cloud --steps 200 600 --upload-steps 60 --sft
+    python benchmarks/network/whole_job_virtual.py
+    python benchmarks/network/whole_job_virtual.py cloud homes together --grid
+    python benchmarks/network/whole_job_virtual.py cloud --steps 200 600 --upload-steps 60 --sft
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from collections.abc import Sequence
 from functools import partial
 
 import torch
-from door_to_door_jobs import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, planned_steps
 from torch import Tensor
+from whole_job_layouts import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, planned_steps
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment
@@ -115,7 +115,7 @@ def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) 
     """Return the description of one job, or its cell in the grid."""
     options = {name: getattr(arguments, name) for name in ("num_fragments", "uploads_base", "seed")}
     if arguments.sft:
-        import door_to_door_sft as sft  # imports Transformers, which takes longer than a run without it
+        import whole_job_sft as sft  # imports Transformers, which takes longer than a run without it
 
         models = [sft.HomeLearner(layout.num_steps, arguments.seed) for _ in layout.starts]
         outcome, run = simulate(layout, upload_steps, models=models, **options)

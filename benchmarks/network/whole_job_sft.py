@@ -1,4 +1,4 @@
-"""The fine-tuning task of door_to_door_virtual.py, and its baselines on the same examples."""
+"""The fine-tuning task of whole_job_virtual.py, and its baselines on the same examples."""
 
 from __future__ import annotations
 

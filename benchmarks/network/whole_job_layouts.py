@@ -1,4 +1,4 @@
-"""The layouts and the results of the door-to-door benchmarks. All times are in steps of one machine."""
+"""The layouts and the results of the whole-job benchmarks. All times are in steps of one machine."""
 
 from __future__ import annotations
 

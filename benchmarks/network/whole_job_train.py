@@ -1,4 +1,4 @@
-"""Training script for door_to_door.py, which fine-tunes all weights of a model for one epoch with TRL.
+"""Training script for whole_job.py, which fine-tunes all weights of a model for one epoch with TRL.
 
 It knows nothing of hf-diloco. It pads its steps with sleep, as if each host had its own device, and logs its times.
 """
