@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 _SHORT_UPLOAD_SECONDS = 10.0  # a shorter upload is worth neither a download nor a warning
 _MIN_PATIENCE_SECONDS = 60.0
 _CACHED_FILE = re.compile(r"models--([\w.-]+)/snapshots/([0-9a-f]{40})/([\w.-]+)$")
-# A download cannot be interrupted in a thread, and would go on competing with the upload that replaces it.
+# A download cannot be interrupted in a thread, and would keep competing with the upload that replaces it.
 _DOWNLOAD = """
 import sys
 from huggingface_hub import hf_hub_download
