@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
+from hf_diloco.algorithm.divergence import is_too_far_apart
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 pytestmark = pytest.mark.fast
@@ -88,6 +89,39 @@ def test_outage_ends_in_the_mean_of_the_models_in_any_order_of_return(returns):
     for learner_id, seconds in enumerate(returns):
         run.cut(learner_id, seconds)
     assert final_value(run) == pytest.approx(100 * (3 * 1.0 + 1.5 + 2.0) / 5)
+
+
+class TwoFragments(Walker):
+    def read(self, fragment):
+        return self.value[fragment.index, None].clone()
+
+    def add_(self, fragment, correction):
+        self.value[fragment.index, None] += correction
+
+    def write_(self, fragment, value):
+        self.value[fragment.index, None] = value
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "delay", "num_tokens", "stride", "lost"),
+    [(190, 0, 10, 1.5, 0), (210, 0, 10, 1.0, 2100), (210, 5, 15, 1.0, 3150), (210, 5, 25, 2.0, 0)],
+)
+def test_run_ends_with_one_of_two_models_that_were_long_apart(num_steps, delay, num_tokens, stride, lost):
+    models = [TwoFragments(1.0), TwoFragments(2.0, num_tokens)]
+    run, _ = start(models, total_steps=num_steps + delay, num_fragments=2, link_timeout_seconds=400)
+    run.run(until=1.5)
+    run.cut(0, num_steps + 4 - 2 * delay)  # with a delay, it is merged before the other returns
+    run.cut(1, num_steps + 4 + delay)
+    run.run()
+    assert run.state.tensors()["bias"].tolist() == pytest.approx([stride * (num_steps + delay)] * 2, rel=0.03)
+    assert run.syncer.ledger.tokens.lost == pytest.approx(lost, rel=0.03)
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"), [((500, 501, 250), True), ((501, 501, 0), False), ((0, 501, 251), False)]
+)
+def test_average_is_kept_after_enough_training_together_or_with_enough_left(steps, expected):
+    assert is_too_far_apart(*steps) == expected
 
 
 @pytest.mark.parametrize("absences", [[70], [60, 70], [50, 60, 70]])

@@ -5,6 +5,10 @@ overshoot. It keeps its parameters, and reports their distance Δ from the curre
 toward them by the learner's share d of the tokens since the two parted, and the other updates get the rest of the step:
 
     Θ ← Θ - d · Σ w Δ / Σ w - (1 - d) · (outer step of the others)
+
+Two models that were apart for most of their training have learned different features, and their average is worse than
+either until further training has repaired it. A run that is about to end therefore keeps only one of them. The limits
+come from benchmarks/quality/long_apart.py.
 """
 
 from __future__ import annotations
@@ -13,6 +17,15 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+_MIN_STEPS_APART = 200
+_REPAIR_SHARE = 0.5  # of the steps apart
+
+
+def is_too_far_apart(num_steps_together: int, num_steps_apart: int, num_steps_left: int) -> bool:
+    """Return whether a run would end with a worse model if it averaged two, which have each taken the steps apart."""
+    is_long = num_steps_apart > max(num_steps_together, _MIN_STEPS_APART)
+    return is_long and num_steps_left < _REPAIR_SHARE * num_steps_apart
 
 
 def share_of_diverged(num_diverged_tokens: float, num_round_tokens: float, num_missed_tokens: float) -> float:

@@ -51,6 +51,7 @@ from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.hangs import Hangs
 from hf_diloco.syncer.learners.progress import SharedProgress
+from hf_diloco.syncer.merge.rivals import Rivals
 from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
@@ -134,6 +135,7 @@ class RunCoordinator:
         self.progress: SharedProgress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
+        self._rivals = Rivals(run_spec, self.rounds, tape)
         self.hangs = Hangs(self.rounds.members, tape)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
@@ -386,7 +388,7 @@ class RunCoordinator:
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
-            update, verdict = self._updates.classify(arrived)
+            update, verdict = self._updates.classify(arrived, self._rivals.verdict)
             if verdict is not None:
                 self.data.rejected(arrived.learner_id)
             self._handle(arrived.learner_id, update)
@@ -486,7 +488,7 @@ class RunCoordinator:
                     self.ledger.account(action.learner_id).reject(action.reason, time.monotonic())
                     self._tape.record(events.Late(learner_id=action.learner_id, reason=action.reason))
                 case MergeRound():
-                    self._on_committed(self._updates.merge(action))
+                    self._on_committed(self._updates.merge(self._rivals.adjusted(action)))
                 case DiscardRound():
                     self._updates.discard(action.round)
                 case ReplaceSupplier():

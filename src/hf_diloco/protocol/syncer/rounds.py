@@ -98,7 +98,7 @@ class Rounds:
         self._pace = Pace(config)
         self.traffic = Traffic(config, self.members)
         self._flow = Flow(config, self.members)
-        self._shares = WorkShares(config, self.members, held, self.traffic.is_awaited)
+        self.shares = WorkShares(config, self.members, held, self.traffic.is_awaited)
         self._downloads = Downloads(config, self.members, self._flow, self.traffic, self.current, self._previous)
         # The fragments that no merge changes any more.
         self._final = set(range(config.num_fragments) if recovered and recovered.ended else ())
@@ -109,7 +109,7 @@ class Rounds:
             self._pace,
             self._flow,
             closed,
-            self._shares,
+            self.shares,
             self.traffic,
             self._downloads,
         )
@@ -495,7 +495,7 @@ class Rounds:
         self._to_publish.add(fragment_index)
         self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
         num_tokens = sum(update.tokens for update in round.updates.values())
-        self._shares.num_tokens[fragment_index] += num_tokens
+        self.shares.num_tokens[fragment_index] += num_tokens
         for learner_id, update in round.updates.items():
             held = self.members[learner_id].fragments[fragment_index]
             held.merged_update = update.update_id
@@ -580,7 +580,7 @@ class Rounds:
             for publication in self._downloads.begin(member, sorted(outdated), self._final) if outdated else ():
                 index = publication.fragment_index
                 recipients.setdefault(publication, []).append(member.learner_id)
-                member.fragments[index].num_tokens_in_flight = self._shares.num_tokens[index]
+                member.fragments[index].num_tokens_in_flight = self.shares.num_tokens[index]
                 outdated.remove(index)
             self._to_publish.update(outdated)
         for publication, learner_ids in recipients.items():

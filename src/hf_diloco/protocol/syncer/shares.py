@@ -86,11 +86,11 @@ class WorkShares:
         diverged = {learner_id: update for learner_id, update in updates.items() if update.diverged_at is not None}
         if not diverged:
             return 0.0
-        missed = max(self._tokens_missed(self._members[learner_id], update) for learner_id, update in diverged.items())
+        missed = max(self.tokens_missed(self._members[learner_id], update) for learner_id, update in diverged.items())
         total = sum(update.tokens for update in updates.values())
         return share_of_diverged(sum(update.tokens for update in diverged.values()), total, missed)
 
-    def _tokens_missed(self, member: Member, update: Update) -> float:
+    def tokens_missed(self, member: Member, update: Update) -> float:
         """Return the number of tokens that were merged into a fragment since a learner diverged from it."""
         assert update.diverged_at is not None
         index = update.fragment_index

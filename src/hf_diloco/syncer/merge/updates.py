@@ -130,7 +130,9 @@ class Updates:
         """Whether a merge has started and is not committed yet."""
         return bool(self._merging)
 
-    def classify(self, arrived: sm.UpdateArrived) -> tuple[ms.Update, Verdict | None]:
+    def classify(
+        self, arrived: sm.UpdateArrived, veto: Callable[[int, ms.Update], Verdict | None] = lambda *_: None
+    ) -> tuple[ms.Update, Verdict | None]:
         """Validate an update. If it is rejected, return it with zero steps and tokens, together with the verdict.
 
         Must be followed by :meth:`accept` or :meth:`drop`. Raises ``MessageError`` if the update is malformed.
@@ -143,6 +145,7 @@ class Updates:
             return message, None
         loss = self._ledger.account(arrived.learner_id).loss
         verdict = self.detector.classify(arrived.learner_id, message, arrived.norm, loss=loss, problem=arrived.problem)
+        verdict = verdict or veto(arrived.learner_id, message)
         if verdict is None:
             return message, None
         self._refuse(arrived.learner_id, message, verdict)
