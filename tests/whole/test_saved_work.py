@@ -12,6 +12,7 @@ from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError
 from hf_diloco.learner.leader import Leader
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol.saved_work import SavedFragment, SavedWork, SentWork, Work
+from hf_diloco.storage.stop_request import StopRequest
 
 pytestmark = pytest.mark.fast
 
@@ -92,6 +93,27 @@ def test_steps_are_reported_as_lost_if_the_script_does_not_load_their_weights(wo
     world.syncer.stop()
     world.join()
     assert tokens(world) == (0, STEPS * TOKENS)
+
+
+def test_learner_that_has_missed_a_stop_does_not_end_the_resumed_run(world):
+    models = [make_model(), make_model()]
+    stopped, laptop = (join(world, model, learner_id=who) for who, model in enumerate(models))
+    stopped.leave("stopped", permanently=False)
+    wait_until(lambda: world.tape("leave"), "the goodbye")
+    StopRequest(world.directory.path).write(0)
+    world.join()
+    wait_until(lambda: not laptop._exchange.progress.link.is_up, "the disconnection")
+    laptop._exchange.progress.suspended_until = None  # it has slept through the request
+    train(laptop, models[1])
+    world.restart_syncer()
+    world.start(laptop.finish)
+    wait_until(lambda: laptop.global_step < STEPS, "its clock to be set back")
+    resumed = join(world, models[0])
+    assert resumed.global_step < 4
+    train(resumed, models[0])
+    assert resumed.finish()
+    world.join()
+    assert tokens(world) == (STEPS * TOKENS, 0)
 
 
 def test_run_waits_for_the_checkpoints_of_all_learners_and_averages_them(world):

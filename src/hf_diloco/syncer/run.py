@@ -311,8 +311,7 @@ class RunCoordinator:
             case ms.ScheduleApplied():
                 self.progress.acknowledge(learner_id, message)
             case ms.DataReport():
-                self._handle(learner_id, self.data.take(learner_id, message, self.rounds, time.monotonic()))
-                self.progress.announce()
+                self._handle(learner_id, self.progress.take_data_report(learner_id, message))
             case ms.Probe():
                 if not message.is_result:
                     self._links.send([learner_id], stamped(message, message.num_bytes, time.monotonic()), payload)
@@ -589,6 +588,7 @@ class RunCoordinator:
             self.state.reset_to_published()
             self.ledger.end()
             self.progress.end(self.checkpointer.latest_step())
+            self.progress.tell_latecomers()
             self.data.warn_if_unread()
         self.overlap.measure()
         tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}

@@ -95,3 +95,65 @@ def test_schedule_by_epochs_follows_the_data_of_all_learners():
     assert all(190 <= model.steps[-1] < 200 for model in (fast, slow, late))
     assert run.run_spec.last_step == pytest.approx(len(fast.steps), abs=2)
     assert run.run_spec.config.total_steps == 200, "the estimate does not overwrite the setting"
+
+
+LENGTHS = {
+    "epochs": {"data": DataSpec("data", "random", 120, 1, num_epochs=1)},
+    "steps": {"total_steps": 120},
+    "tokens": {"total_tokens": 1200},
+}
+
+
+def with_slow_link(upload_steps, data=None, **length):
+    """Start two learners, of which the second needs ``upload_steps`` for the model. Return the warnings too."""
+    config = SyncerConfig(num_fragments=4, wire_format="bf16", expected_learners=2, **length)
+    models, warnings = [Recording(), Recording()], []
+    for model in models:
+        model.shapes = {f"{index}": (64,) for index in range(4)}
+    speeds = [Speed(step_seconds=1.0), Speed(step_seconds=1.0, upload_bytes_per_second=512 / upload_steps)]
+
+    def record(kind, text=None, **_):
+        if kind == "warning":
+            warnings.append(text)
+
+    return models, VirtualRun(config, models, speeds, record, data=data), warnings
+
+
+@pytest.mark.parametrize("unit", LENGTHS)
+def test_learner_with_a_slow_upload_stops_early_enough(unit):
+    (fast, slow), run, warnings = with_slow_link(32, **LENGTHS[unit])
+    finish(run)
+    assert fast.num_steps - slow.num_steps == pytest.approx(36, abs=8)
+    assert run.saved_at - run.processes[0].milestones.last_step_at < 3
+    assert run.syncer.ledger.tokens_merged == 10 * (fast.num_steps + slow.num_steps)
+    assert not warnings
+
+
+@pytest.mark.parametrize("unit", LENGTHS)
+@pytest.mark.parametrize(("upload_steps", "reason"), [(150, "after the end of the run"), (400, "times as fast")])
+def test_learner_that_cannot_help_uses_up_nothing_and_is_not_awaited(unit, upload_steps, reason):
+    (fast, _), run, warnings = with_slow_link(upload_steps, **LENGTHS[unit])
+    finish(run)
+    assert fast.num_steps == 120
+    assert run.saved_at - run.processes[0].milestones.first_step_at < 123
+    assert len(warnings) == 1
+    assert reason in warnings[0]
+
+
+@pytest.mark.parametrize("upload_steps", [150, 400])
+def test_slow_learner_takes_over_if_the_other_is_lost(upload_steps):
+    _, run, _ = with_slow_link(upload_steps, **LENGTHS["epochs"])
+    run.at(60, lambda: run.crash(0, 1e6))
+    finish(run)
+    assert run.syncer.data.coverage()[0].num_unread == 0
+
+
+def test_slow_site_with_its_own_corpus_does_not_prevent_the_end():
+    _, run, warnings = with_slow_link(400, **LENGTHS["epochs"])
+    site = run.processes[1]
+    site.hello = replace(site.hello, data=site.hello.data._replace(dataset="own"))
+    site.progress.hello_with(site.hello.data)
+    run.cut(1, 0)
+    finish(run)
+    assert run.saved_at - run.processes[0].milestones.first_step_at < 123
+    assert "120 examples of learners [1] were left unread" in warnings[-1]

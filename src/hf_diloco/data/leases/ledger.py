@@ -20,7 +20,7 @@ from hf_diloco.data.leases.blame import Blame
 from hf_diloco.data.leases.catalog import Catalog
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.file_positions import FilePositions
-from hf_diloco.data.leases.positions import Demand, IndexedPositions, PositionMap, SequentialPositions
+from hf_diloco.data.leases.positions import Demand, IndexedPositions, Offer, PositionMap, SequentialPositions
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
@@ -139,18 +139,33 @@ class DataLedger:
         """Record a rejected update, so that the learner's unmerged steps are excluded from the reported progress."""
         self._rejected_until[learner_id] = math.inf  # until its next merge
 
-    def lease(self, learner_id: int, request: DataRequest, members: Mapping[int, Member], now: float) -> DataLease:
-        """Assign examples to a learner in response to ``request``, which must be passed to :meth:`record` first."""
+    def lease(
+        self,
+        learner_id: int,
+        request: DataRequest,
+        members: Mapping[int, Member],
+        now: float,
+        max_steps: float = math.inf,
+    ) -> DataLease:
+        """Assign examples to a learner in response to ``request``, which must be passed to :meth:`record` first.
+
+        It is given none beyond those for ``max_steps`` more steps. If it cannot help, it loses those that it holds.
+        """
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         self._requested_at[learner_id] = now
         self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
         peers = self._active(reader.dataset) | {learner_id: reader}
-        revoked = self._lost_by(learner_id, peers)
+        is_set_aside = learner_id in members and not members[learner_id].can_help
+        revoked = tuple(reader.held) if is_set_aside else self._lost_by(learner_id, peers)
         reader.held.remove(revoked)
         taken = self._taken_of(reader.dataset)
+        num_allowed = max(max_steps * reader.step_size - size_of(reader.held), 0)
+        if is_limited := num_allowed < request.num_wanted:
+            request = replace(request, num_wanted=int(num_allowed))
         demand = Demand(learner_id, request, peers, taken, lambda is_last: self._trial(learner_id, is_last=is_last))
-        offer = self._maps[reader.dataset].offer(demand)
+        offer = Offer((), (), is_scarce=True) if is_set_aside else self._maps[reader.dataset].offer(demand)
+        offer = offer._replace(is_scarce=offer.is_scarce or is_limited)
         for lease in offer.leases:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
@@ -189,7 +204,15 @@ class DataLedger:
 
     def share_of_step(self, learner_id: int) -> float:
         """Return what one step of a learner adds to :meth:`progress`."""
-        return self._readers[learner_id].step_size / max(self.state.progress.num_positions or self._num_total, 1)
+        return self._readers[learner_id].step_size * self._share_of_position
+
+    def share_left(self, learner_id: int) -> float:
+        """Return what the rest of a learner's dataset adds to :meth:`progress`."""
+        return self._num_left()[self._readers[learner_id].dataset] * self._share_of_position
+
+    @property
+    def _share_of_position(self) -> float:
+        return 1 / max(self.state.progress.num_positions or self._num_total, 1)
 
     def unfinished(self, members: Mapping[int, Member], now: float) -> list[str]:
         """Return the datasets that the run has yet to complete."""
@@ -305,6 +328,8 @@ class DataLedger:
             # The last steps of a learner that has finished are about to be merged.
             is_merging = member is not None and member.connection in LINKED and bool(self._readers[learner_id].unmerged)
             is_done = member is None or member.connection is Connection.LEFT or member.activity in FINISHED
+            if member is not None and not member.can_help:
+                is_done, is_merging = True, False
             if (is_done and not is_merging) or (member and now >= self._expires_at(learner_id, member, wanted)):
                 if not is_done:
                     self.blame.on_lost(learner_id)

@@ -89,7 +89,8 @@ class Ending:
     def _check_finished(self, now: float) -> None:
         """Begin to end the run if a learner has completed it. After an earlier end, the others continue."""
         finished = [member for member in self._members.present if member.activity in FINISHED]
-        needed = 1 - LENGTH_TOLERANCE if len(finished) == len(self._members.present) else 1
+        are_last = all(member.activity in FINISHED or not member.can_help for member in self._members.present)
+        needed = 1 - LENGTH_TOLERANCE if are_last else 1
         for member in finished:
             if self._completion is None or self._completion(member, now) >= needed:
                 self._finish_at = now + self._finish_wait_seconds()
@@ -121,7 +122,7 @@ class Ending:
             return now >= self._pauses_end_at() and all(member.activity in FINISHED for member in self._members.present)
         if self.expects_checkpoints:
             return not self._unfinished()
-        training = [member for member in self._members.connected() if member.instruction in STARTED]
+        training = [member for member in self._members.connected() if member.instruction in STARTED and member.can_help]
         return bool(training) and all(member.activity in FINISHED for member in training)  # includes idle learners
 
     def _pauses_end_at(self) -> float:
@@ -129,7 +130,7 @@ class Ending:
         assert self._finish_at is not None
         if not self._config.is_automatic("finish_wait_seconds"):
             return self._finish_at
-        busy = [member for member in self._members.connected() if member.steps and member.activity not in FINISHED]
+        busy = [one for one in self._members.connected() if one.steps and one.can_help and one.activity not in FINISHED]
         silent_at = [member.alive_at + max(IDLE_SECONDS, IDLE_STEPS * member.step_seconds) for member in busy]
         return min(max([self._finish_at, *silent_at]), self._finish_at + _LONG_PAUSE_SECONDS)
 

@@ -129,6 +129,7 @@ class Member:
     can_help: bool = True  # its link is fast enough for its work to be worth merging
     probed_at: float = -math.inf  # if not, the outer step at which that link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
+    is_too_late: bool = False  # its updates would arrive after the end of the run, so it cannot help either
     made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
     final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
 

@@ -23,7 +23,7 @@ from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, Completion, Ending, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event, Instruction
 from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.open_rounds import (
     AcceptUpdate,
@@ -359,7 +359,8 @@ class Rounds:
             member.tokens = message.tokens
             member.progressed_at = now
         if message.finished:
-            if member.activity is Activity.ACTIVE and not self.traffic.is_awaited(member):
+            was_stopped_early = member.instruction is Instruction.STOP and self.traffic.upload_seconds(member) > 0
+            if member.activity is Activity.ACTIVE and (was_stopped_early or not self.traffic.is_awaited(member)):
                 self._on_leaving(member, now)  # so that it delivers while the others still train
             member.transition(Event.FINISHES)
             if not message.is_ahead:

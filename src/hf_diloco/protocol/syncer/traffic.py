@@ -19,7 +19,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     plan_links,
     relative_size,
 )
-from hf_diloco.protocol.syncer.member_states import FINISHED, OUT_OF_WORK, Connection
+from hf_diloco.protocol.syncer.member_states import FINISHED, OUT_OF_WORK, Activity, Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -63,7 +63,7 @@ class Traffic:
         """Plan again if the links have changed. ``wanted_interval`` is the merge interval on unlimited links."""
         if self._members.suspended_until is not None:
             return  # the slowest learner is the last to leave, which must not make it the one that sets the pace
-        helping = [member for member in self._members.present if member.can_help]
+        helping = [one for one in self._members.present if one.can_help and one.activity is not Activity.FINISHED_EARLY]
         if len(helping) < self._config.min_quorum:
             helping = self._members.present
         working = [member for member in helping if member.activity not in OUT_OF_WORK] or helping
@@ -81,7 +81,7 @@ class Traffic:
             self._planned_for = links, wanted_interval, idle
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle)
         for member in measured:
-            member.can_help = self.upload_plan(member).needed_speedup is None
+            member.can_help = self.upload_plan(member).needed_speedup is None and not member.is_too_late
         if self._config.is_automatic("sync_every"):
             self.min_interval = self.plan.min_interval
         self._interval = max(wanted_interval, self.plan.min_interval)

@@ -22,6 +22,7 @@ from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
+from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
@@ -145,7 +146,9 @@ class Distribution:
         self._bad_data.skip_confirmed(self._ledger)
         return plan
 
-    def take(self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float) -> ms.DataReport:
+    def take(
+        self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float, max_steps: float = math.inf
+    ) -> ms.DataReport:
         """Record which examples a learner has trained on and assign more on request. Return the updated message."""
         reader = self._ledger.state.readers.get(learner_id)
         if reader is None:
@@ -165,7 +168,7 @@ class Distribution:
             )
         lease = None
         if isinstance(message, ms.DataRequest):
-            lease = self._ledger.lease(learner_id, message, rounds.members, now)
+            lease = self._ledger.lease(learner_id, message, rounds.members, now, max_steps)
             self._bad_data.skip_confirmed(self._ledger)
             message = replace(message, is_waiting=message.is_waiting and not lease.spans and not lease.is_complete)
         is_new = (num_known, held, num_unmerged) != (reader.num_records, tuple(reader.held), len(reader.unmerged))
@@ -214,6 +217,15 @@ class Distribution:
     def share_of_step(self, learner_id: int) -> float:
         """Return what one step of a learner adds to :meth:`progress`."""
         return self._ledger.share_of_step(learner_id)
+
+    def share_left(self, learner_id: int) -> float:
+        """Return what the rest of a learner's dataset adds to :meth:`progress`."""
+        return self._ledger.share_left(learner_id)
+
+    def is_shared(self, member: Member, other: Member) -> bool:
+        """Return whether two learners lease the same dataset."""
+        first, second = (self._ledger.state.readers.get(one.learner_id) for one in (member, other))
+        return first is not None and second is not None and first.dataset == second.dataset
 
     @property
     def num_readers(self) -> int:

@@ -41,7 +41,7 @@ class Measure:
 
     def _num_tokens(self, now: float) -> float:
         members = self._rounds.members
-        holders = members.linked(set(members)) | members.may_return(now)
+        holders = {one.learner_id for one in members.connected() if one.can_help} | members.may_return(now)
         pending = sum(account.tokens_pending for who, account in self._ledger.accounts.items() if who in holders)
         return self._ledger.tokens_merged + pending
 
@@ -57,7 +57,7 @@ class Measure:
             return Schedule()
         # A schedule by epochs pauses instead of going back, so it must not run ahead after a slow first step.
         max_steps = 1 if unit is Unit.EPOCHS else math.inf
-        per_step = sum(self._share_of_step(one) * min(step_seconds / one.step_seconds, max_steps) for one in working)
+        per_step = sum(self.share_of_step(one) * min(step_seconds / one.step_seconds, max_steps) for one in working)
         # Until a speed is known, the decay has not begun.
         decay_share = (self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0
         return Schedule(progress=self.share(now), progress_per_step=per_step, decay_share=decay_share)
@@ -67,7 +67,7 @@ class Measure:
         run_spec = self._run_spec
         if run_spec.length.unit is Unit.STEPS:
             return
-        per_second = sum(self._share_of_step(member) / member.step_seconds for member in working)
+        per_second = sum(map(self.share_per_second, working))
         per_step = per_second * self._rounds.members.pace_seconds
         if not per_step:
             return
@@ -83,8 +83,15 @@ class Measure:
         training = self._run_spec.hello.training
         return training.decay_steps if training else 0
 
-    def _share_of_step(self, member: Member) -> float:
+    def share_per_second(self, member: Member) -> float:
+        """Return how fast a learner advances the run."""
+        return self.share_of_step(member) / member.step_seconds
+
+    def share_of_step(self, member: Member) -> float:
+        """Return how far one step of a learner advances the run, or 0 if that is not known yet."""
         unit, amount = self._run_spec.length
+        if unit is Unit.STEPS:
+            return 1 / amount
         if unit is Unit.EPOCHS:
             return self._data.share_of_step(member.learner_id) if member.steps else 0.0
         return member.tokens / max(member.steps, 1) / amount

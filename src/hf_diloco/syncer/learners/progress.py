@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
@@ -22,6 +23,7 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.admission import Admission, change_warning, difference_warning, stretch_of
+from hf_diloco.syncer.learners.deliveries import Deliveries
 from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -55,7 +57,9 @@ class SharedProgress:
         self._tape = tape
         self._schedules = Schedules(run_spec.config, rounds.members)
         self._measure = Measure(run_spec, rounds, ledger, data, time.monotonic())
+        self._deliveries = Deliveries(run_spec, rounds, self._measure, data, links, tape)
         self._missed_stop = set(missed_stop)
+        self._reviewed_at = -math.inf  # the last report of training
         self._apart: set[int] = set()  # before their current connection
         self._reported_tokens: dict[int, int] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
@@ -162,6 +166,8 @@ class SharedProgress:
         """Record the schedule that a learner now follows."""
         self._tape.record(events.Scheduled(learner_id=learner_id, schedule=message.schedule, at_step=message.at_step))
         self._schedules.acknowledge(learner_id, message)
+        if self._rounds.members[learner_id].activity in FINISHED:  # no later report would set its clock back
+            self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
 
     def review(self, learner_id: int, report: ms.Progress) -> None:
         """Update the progress and the schedules after a learner's report."""
@@ -169,15 +175,37 @@ class SharedProgress:
             return
         now = time.monotonic()
         member, working = self._rounds.members[learner_id], self._rounds.members.working
+        self._reviewed_at = now
         self._count(learner_id, report.tokens, now)
         self._measure.estimate(working, now)
         position = self._measure.position(working, member.step_seconds, now)
-        if report.expects_end and not position.has_step_left:
+        self._deliveries.review(member, now)
+        if self._must_deliver(member, now):
+            self._stop(member, "its last updates take as long as the rest of the run")
+        elif report.expects_end and not position.has_step_left:
             self._stop(member, "the run has trained its tokens")
         else:
             self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=report.expects_end))
-        self.announce()
+        self._announce(now)
         self._warn_of_early_end(member, now)
+
+    def _must_deliver(self, member: Member, now: float) -> bool:
+        """Return whether a learner has to stop before the others. In a run by epochs, its leases end instead."""
+        if self._run_spec.length.unit is Unit.EPOCHS or not member.can_help or member.activity in FINISHED:
+            return False
+        return self._deliveries.steps_left(member, now) <= 0
+
+    def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
+        """Pass a report to the data distribution, which leases no more than the learner can deliver in time."""
+        member, now = self._rounds.members[learner_id], time.monotonic()
+        max_steps = math.inf
+        if isinstance(report, ms.DataRequest):
+            self._deliveries.review(member, now)
+            if self._run_spec.length.unit is Unit.EPOCHS:
+                max_steps = self._deliveries.steps_left(member, now)
+        report = self._data.take(learner_id, report, self._rounds, now, max_steps)
+        self._announce(now)
+        return report
 
     def _count(self, learner_id: int, num_tokens: int, now: float) -> None:
         if learner_id in self._reported_tokens:
@@ -193,9 +221,8 @@ class SharedProgress:
             member.transition(Event.STOP_SENT)
             self._links.send([member.learner_id], ms.Stop(reason=reason))
 
-    def announce(self) -> None:
+    def _announce(self, now: float) -> None:
         """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""
-        now = time.monotonic()
         for member in self._schedules.take_paused(self.share(now), now):
             working = self._rounds.members.working if member.steps else []
             position = self._measure.position(working, member.step_seconds, now)
@@ -214,8 +241,20 @@ class SharedProgress:
         if has_epochs or (unit is Unit.TOKENS and self.share(time.monotonic()) >= 1 - LENGTH_TOLERANCE):
             self._run_spec.estimated_steps = max(outer_step - 1 if checkpoint_step < outer_step else outer_step, 1)
 
+    def tell_latecomers(self) -> None:
+        """Tell the learners that are still joining that the run has ended without them."""
+        for member in self._rounds.members.connected():
+            has_trained = self._ledger.account(member.learner_id).tokens_trained > 0
+            if member.instruction is Instruction.WAIT and not has_trained and member.linked_at < self._reviewed_at:
+                text = (
+                    f"The run has ended before learner {member.learner_id} could train. Nothing waits for it: you can "
+                    "stop it, or let it download the final model."
+                )
+                self._links.send([member.learner_id], ms.Notice(text=text))
+
     def _warn_of_early_end(self, member: Member, now: float) -> None:
-        if member.activity not in FINISHED or member.learner_id in self._ended_early:
+        was_stopped = member.instruction is Instruction.STOP
+        if was_stopped or member.activity not in FINISHED or member.learner_id in self._ended_early:
             return
         share = self.completion(member, now)
         has_others = not all(

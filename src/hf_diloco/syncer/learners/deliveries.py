@@ -1,0 +1,121 @@
+"""Keeps a slow link from delaying the end of a run, or from using up its data.
+
+A learner whose last updates take longer than those of the others stops that much earlier, so that all arrive together.
+If the others could repeat its work before it arrives, it is *too late*. Like any learner that cannot help, it then gets
+no data, and nothing waits for it. It takes part again if its link improves or the others leave.
+"""
+
+from __future__ import annotations
+
+import math
+
+from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
+from hf_diloco.protocol.syncer.member_states import Activity
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member
+from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.storage.run_length import Unit
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.data.distribution import Distribution
+from hf_diloco.syncer.learners.measure import Measure
+
+
+class Deliveries:
+    """Decides how much more each learner should train. Amounts of work are shares of the run."""
+
+    def __init__(
+        self, run_spec: RunSpec, rounds: Rounds, measure: Measure, data: Distribution, links: SyncerLinks, tape: Tape
+    ) -> None:
+        self._run_spec = run_spec
+        self._rounds = rounds
+        self._measure = measure
+        self._data = data
+        self._links = links
+        self._tape = tape
+        self._told: dict[int, str] = {}  # by learner, the process that knows why it cannot help
+
+    def steps_left(self, member: Member, now: float) -> float:
+        """Return how many more steps a learner can take without delaying the end."""
+        quicker = [other for other in self._quicker(member, now) if other.activity is Activity.ACTIVE]
+        if not quicker:
+            return math.inf
+        # Its last updates queue behind one that is in transit.
+        seconds = self._delivery_seconds(member) + self._rounds.traffic.upload_seconds(member)
+        if member.activity is Activity.OUT_OF_DATA and member.steps:  # a few more steps would restart its delivery
+            seconds *= 2
+        work = self._work_left(member, now) - self._work_within(seconds, quicker)
+        step_seconds = member.step_seconds if member.steps else self._rounds.traffic.step_seconds
+        return work / sum(map(self._measure.share_per_second, [member, *quicker])) / step_seconds
+
+    def review(self, member: Member, now: float) -> None:
+        """Decide whether a learner is too late, and tell both terminals if it cannot help."""
+        if self._rounds.phase is not RunPhase.TRAINING or self._rounds.members.suspended_until is not None:
+            return
+        was_too_late, member.is_too_late = member.is_too_late, self._is_too_late(member, now)
+        needed_speedup = self._rounds.traffic.upload_plan(member).needed_speedup
+        if member.is_too_late != was_too_late:
+            member.can_help = needed_speedup is None and not member.is_too_late
+        if member.can_help or self._told.get(member.learner_id) == member.incarnation:
+            return
+        self._told[member.learner_id] = member.incarnation
+        reason = "its updates would arrive after the end of the run"
+        if needed_speedup is not None:
+            reason = f"it must be {needed_speedup:.1f} times as fast"
+        text = (
+            f"The link of learner {member.learner_id} is too slow to help: {reason}. It gets no data and its steps are "
+            "not merged, unless the link improves or the others leave. You can stop it without harming the run."
+        )
+        self._tape.warn(text, [member.learner_id])
+        self._links.send([member.learner_id], ms.Notice(text=text))
+
+    def _is_too_late(self, member: Member, now: float) -> bool:
+        quicker = self._quicker(member, now)
+        if not quicker:
+            return False
+        seconds, work = self._delivery_seconds(member), self._work_left(member, now)
+        if member.can_help and member.steps:
+            settled_steps = max(min(held.merged_steps for held in member.fragments), member.discarded_steps)
+            work += max(member.steps - settled_steps, 0) * self._measure.share_of_step(member)
+            if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
+                seconds = (len(member.to_merge) - 1) * self._rounds.traffic.upload_seconds(member)
+        return self._work_within(seconds, quicker) > work
+
+    def _quicker(self, member: Member, now: float) -> list[Member]:
+        """Return the learners that could do the work of ``member`` and deliver it sooner, if they are a quorum."""
+        config, unit = self._run_spec.config, self._run_spec.length.unit
+        seconds = self._delivery_seconds(member) - config.overlap_steps * self._rounds.traffic.step_seconds
+        if seconds <= 0 or not accepts_late_updates(config):
+            return []
+        quicker = [
+            other
+            for other in self._rounds.members.connected()
+            if _takes_work(other, now) and self._delivery_seconds(other) < seconds
+        ]
+        if unit is Unit.EPOCHS:
+            quicker = [other for other in quicker if self._data.is_shared(member, other)]
+        return quicker if len(quicker) >= config.min_quorum else []
+
+    def _delivery_seconds(self, member: Member) -> float:
+        return self._rounds.traffic.delivery_steps(member) * self._rounds.traffic.step_seconds
+
+    def _work_left(self, member: Member, now: float) -> float:
+        if self._run_spec.length.unit is Unit.EPOCHS:
+            return self._data.share_left(member.learner_id)
+        return 1 - self._measure.share(now)
+
+    def _work_within(self, seconds: float, members: list[Member]) -> float:
+        """Return the work that learners can train and deliver in the given time."""
+        amounts = [
+            self._measure.share_per_second(one) * max(seconds - self._delivery_seconds(one), 0) for one in members
+        ]
+        return max(amounts) if self._run_spec.length.unit is Unit.STEPS else sum(amounts)
+
+
+def _takes_work(member: Member, now: float) -> bool:
+    """Return whether a learner has a known speed and link, and trains whatever is left, if only after an evaluation."""
+    is_known = member.tokens > 0 and not member.upload_meter.is_probing
+    is_alive = member.present(now) or now < member.alive_at + IDLE_SECONDS
+    return is_known and is_alive and member.can_help and member.activity is not Activity.FINISHED_EARLY
