@@ -227,6 +227,7 @@ MOVED_NAMES = {
     "core.own_fragment.Settled": "protocol.learner.local_fragment.AppliedVersion",
     "core.own_fragment.Shipped": "protocol.learner.local_fragment.SentUpdate",
     "core.settings.minimal_settings": "core.given_settings.minimal_settings",
+    "core.settings.predates_0_6": "core.settings.has_legacy_decay",
     "core.settings.without_fixed_waits": "core.given_settings.without_fixed_waits",
     "data.fingerprint.is_one_shot": "legacy.data.is_one_shot",
     "data.fingerprint.stream_fingerprint": "legacy.data.stream_fingerprint",

@@ -79,12 +79,17 @@ def keys_of(
         digests: The known digests of the content of files. Those that are computed are added to it.
     """
     if version == 0:
-        return _numbered([(name.label, name.former_identity) for name in names])
+        return former_keys_of(names)
     counts = Counter(name.identity for name in names)
     hashed = {name for name in names if name.local_path and (version == 1 or _is_ambiguous(name, counts))}
     digests = {} if digests is None else digests
     digests.update(_content_digests(hashed - digests.keys()))
     return _numbered([(name.label, name.identity + (digests[name] if name in hashed else "")) for name in names])
+
+
+def former_keys_of(names: Sequence[FileName]) -> list[str]:
+    """Return the keys that release 0.4.0 gave the files."""
+    return _numbered([(name.label, name.former_identity) for name in names])
 
 
 def source_name(labels: Sequence[str]) -> str:
