@@ -12,17 +12,17 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.storage.tape import read_tape
 
 EXAMPLES = Path(__file__).resolve().parent
 SCRIPT = EXAMPLES / "pretrain_clm.py"
+HF_DILOCO = [sys.executable, "-m", "hf_diloco.cli.main"]
 MIN_MEAN_PARTICIPANTS = 1.8
 MIN_MERGED_SHARE = 0.95
 # The learning rate is constant, because a decay to 0 also removes the noise that two learners average out.
@@ -46,7 +46,7 @@ def main() -> int:
     parser.add_argument("--max-steps", type=int, default=800, help="steps of each learner")
     arguments = parser.parse_args()
     now = datetime.datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
-    run_dir = shorter(arguments.run_dir or Path("runs") / f"demo-{now}")
+    run_dir = arguments.run_dir or Path("runs") / f"demo-{now}"
     started = time.monotonic()
     training = ["--max_steps", str(arguments.max_steps), *TRAINING]
 
@@ -57,8 +57,13 @@ def main() -> int:
         return 1
 
     print("\n== A syncer and two learners ==", flush=True)
-    command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", str(run_dir)]
-    command += [str(shorter(SCRIPT)), *training, "--output_dir", str(run_dir / "learners")]
+    command = [*HF_DILOCO, "launch", "--num-learners", "2", "--run-dir", str(run_dir)]
+    command += [
+        min(os.path.relpath(SCRIPT), str(SCRIPT), key=len),
+        *training,
+        "--output_dir",
+        str(run_dir / "learners"),
+    ]
     print("$ hf-diloco " + " ".join(command[3:]), flush=True)
     code = subprocess.run(command, env=environment()).returncode
 
@@ -148,20 +153,17 @@ def eval_loss(output_dir: Path) -> float:
 
 
 def check_model(run_dir: Path, checks: Checks) -> None:
-    """Check that from_pretrained loads exactly the syncer's parameters."""
+    """Check that from_pretrained loads exactly the parameters of the syncer's last checkpoint."""
     import torch
+    from safetensors.torch import load_file
     from transformers import AutoModelForCausalLM
 
-    from hf_diloco.storage.run_directory import RunDirectory
-    from hf_diloco.storage.saved_run import latest_run
-
     model: Any = AutoModelForCausalLM.from_pretrained(run_dir / "model")
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        saved = latest_run(RunDirectory(run_dir, create=False))
-    assert saved is not None
     loaded = dict(model.named_parameters())
-    values = saved.tensors()
+    with tempfile.TemporaryDirectory() as directory:
+        exported = Path(directory, "model")
+        subprocess.run([*HF_DILOCO, "export", str(run_dir), str(exported)], stdout=subprocess.DEVNULL, check=True)
+        values = load_file(exported / "model.safetensors")
     same = loaded.keys() == values.keys() and all(torch.equal(loaded[name], values[name]) for name in values)
     checks(same, f"AutoModelForCausalLM.from_pretrained({str(run_dir / 'model')!r}) holds the syncer's values exactly")
 

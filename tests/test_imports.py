@@ -82,6 +82,16 @@ def test_imported_libraries_are_declared():
     assert distributions - declared == {"deepspeed", "peft"}, "these are imported only if the script uses them"
 
 
+def test_examples_import_only_public_names():
+    imported = {
+        name for path in (Path(__file__).parents[1] / "examples").rglob("*.py") for name in imported_names(path)
+    }
+    ours = {name.removeprefix("hf_diloco.") for name in imported if name.startswith("hf_diloco.")}
+    public = {*hf_diloco.__all__, "errors", "storage.events", "storage.tape"}  # see docs/api.md
+    assert "DiLoCoCallback" in ours
+    assert [name for name in ours - public if name.rpartition(".")[0] not in public] == []
+
+
 def module_name(path: Path) -> str:
     return ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__")
 
