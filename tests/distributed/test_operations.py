@@ -28,9 +28,9 @@ SIZE = 400
 SETTINGS = {"script": SCRIPT, "expected_learners": 2, "num_fragments": 2, "sync_every": 4, "link_timeout_seconds": 60}
 
 
-def documented(pattern):
+def documented(pattern, page=PAGE):
     """Return the page's only command line that matches, without its comment."""
-    blocks = "".join(re.findall(r"```bash\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL))
+    blocks = "".join(re.findall(r"```bash\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL))
     (line,) = {line.partition("  #")[0].strip() for line in blocks.splitlines() if re.search(pattern, line)}
     return line
 
@@ -80,7 +80,7 @@ def finish(run, learners):
 
 
 def test_run_finishes_from_s3_after_the_syncers_directory_is_deleted(start_run, tmp_path, monkeypatch):
-    words = shlex.split(documented("token create"))
+    words = shlex.split(documented("token create", PAGE.with_name("network.md")))
     create = Process([sys.executable, *SYNCER, *words[1:]], tmp_path / "token.log", directory=tmp_path)
     assert create.wait() == 0, create.tail()
     name, _, secret = documented("^export").removeprefix("export ").partition("=")

@@ -108,8 +108,5 @@ def _about(
 
     Learners train asynchronously. A syncer on a CPU merges their updates, one fragment of the model at a time.
 
-    Exit codes: 0 for success, 1 for a failure or an unfinished `launch` or `join`, 2 for an invalid option or setting,
-    and 78 if a learner failed in a way that a restart cannot fix. `guard` passes on the code of its command, or exits
-    with 137 if the learner was killed before it had saved. `join`, `syncer`, `guard` and `shard` have options that set
-    further codes. docs/troubleshooting.md lists the codes of each command.
+    The exit codes of all commands are listed in docs/troubleshooting.md.
     """
