@@ -8,6 +8,7 @@ import functools
 import io
 import pkgutil
 import re
+import shlex
 import tokenize
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import typer
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.cli.app import make_app
+from hf_diloco.launcher.config_file import job_defaults
 
 pytestmark = pytest.mark.fast
 
@@ -50,11 +52,15 @@ def source_strings() -> str:
 
 
 @functools.cache
+def commands() -> dict:
+    return typer.main.get_command(make_app()).commands
+
+
+@functools.cache
 def options() -> dict[str, dict]:
-    commands = typer.main.get_command(make_app()).commands
     return {
         name: {flag: param for param in one.params for flag in (*param.opts, *param.secondary_opts)}
-        for name, one in commands.items()
+        for name, one in commands().items()
     }
 
 
@@ -104,6 +110,35 @@ def test_commands_accept_documented_flags():
         assert flags <= {"--help", *options()[name]}, f"{page.name}: {call}"
 
 
+def documented_commands() -> list:
+    """Return the calls of hf-diloco in the code blocks of the manual and the examples, and in the help."""
+    calls = []
+    for page in (*PAGES, *sorted(ROOT.glob("examples/**/README.md"))):
+        text = page.read_text(encoding="utf-8").replace("\\\n", " ")
+        blocks = re.findall(r"```(?:bash|sh)\n(.*?)```", text, re.DOTALL) + re.findall(r"Example: (.*)", text)
+        for call in re.findall(r"(?m)^[^#\n]*?(?<!\S)hf-diloco (\w.*)", "\n".join(blocks)):
+            calls.append(pytest.param(page, call, id=f"{page.name}-{call.split()[0]}"))
+    assert calls
+    return calls
+
+
+@pytest.mark.parametrize(("page", "call"), documented_commands())
+def test_documented_command_parses(page, call, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("examples").symlink_to(ROOT / "examples")
+    Path("token").touch()
+    if job := re.search(r"```yaml\n([^`]*diloco_config:[^`]*)", page.read_text(encoding="utf-8")):
+        Path("job.yaml").write_text(job[1], encoding="utf-8")
+    name, *words = shlex.split(re.split(r" [|&>]", call)[0], comments=True)
+    parsed = commands()[name].make_context(name, words).params
+    given = {key: value for key, value in parsed.items() if value is not None}
+    if name == "launch":
+        given = job_defaults([Path(path) for path in given.get("accelerate_config", ())]) | given
+        assert "num_learners" in given
+    settings = {field.name: given[field.name] for field in dataclasses.fields(SyncerConfig) if field.name in given}
+    SyncerConfig(**{"expected_learners": given.get("num_learners", 1), **settings})
+
+
 def test_benchmarks_accept_documented_flags():
     for _, call in found(r"python (benchmarks/\w+/\w+\.py[^`\n#]*)"):
         script, *words = call.partition(" -- ")[0].split()
@@ -122,8 +157,9 @@ def test_every_setting_is_documented():
 
 
 def test_quoted_messages_exist_in_source():
-    messages = re.findall(r"\n\| `([^`]+)`", (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8"))
-    assert messages
+    cells = re.findall(r"\n\| (`.*?) \|", (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8"))
+    messages = [message for cell in cells for message in re.findall(r"`([^`]+)`", cell)]
+    assert len(messages) > len(cells) > 0
     patterns = {message: ".+".join(map(re.escape, message.split("..."))) for message in messages}
     assert [text for text, pattern in patterns.items() if not re.search(pattern, source_strings(), re.I)] == []
 

@@ -13,6 +13,7 @@ import typer
 import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig, errors
 from hf_diloco.cli.app import make_app
+from hf_diloco.cli.help import COMMAND_GROUPS
 from hf_diloco.cli.options import as_flags
 from hf_diloco.core.settings import MAY_CHANGE, PRESETS, shown_default
 from hf_diloco.monitoring.metrics import METRICS
@@ -96,6 +97,7 @@ def _option(param: Any) -> list[str]:
 def _cli() -> Iterator[str]:
     yield "# Command line"
     yield inspect.cleandoc(APP.help)
+    yield _table(["Purpose", "Commands"], ([title, _code(names)] for title, names in COMMAND_GROUPS.items()))
     for name, command in APP.commands.items():
         params = [param for param in command.params if not param.hidden]
         yield f"## hf-diloco {name}"
@@ -157,8 +159,9 @@ def _docstring(value: Any) -> str:
 def _api() -> Iterator[str]:
     yield "# Python API"
     yield (
-        "Import these names from `hf_diloco`. The guides to [Trainer](trainer.md), [Accelerate loops](accelerate.md) "
-        "and [launching](launch.md) show them in use."
+        "Import these names from `hf_diloco`. The core is `DiLoCoCallback` for [Trainer](trainer.md), and "
+        "`DiLoCoPlugin` and `DiLoCo` for [Accelerate loops](accelerate.md). `Run`, `SyncerConfig` and `RayBackend` "
+        "are needed only to [launch from Python](launch.md), for example in a series of experiments."
     )
     yield (
         "Modules that were added in 0.6.0 or later are internal, and may change, unless this page lists them. "

@@ -8,11 +8,11 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 COMMAND_GROUPS = {
-    "Train": ("launch", "syncer", "join"),
+    "Train (the core)": ("launch", "syncer", "join"),
     "Prepare": ("plan", "doctor", "token"),
     "Watch and manage a run": ("status", "report", "export", "stop", "branch", "evict", "reset"),
     "Run under a cluster scheduler": ("guard", "shard"),
-    "Study failures": ("simulate", "chaos", "replay"),
+    "Tools for experiments (training needs none of them)": ("simulate", "chaos", "replay"),
 }
 # The options that a first run needs. For these commands, only --help-all shows the others.
 COMMON_OPTIONS = {
