@@ -80,6 +80,16 @@ def variables(source):
     return fields | set(re.findall(r'"(HF_DILOCO_\w+)"', source))
 
 
+def definitions(package):
+    """Return the functions and classes of each module that have no leading underscore."""
+    found = {}
+    for path in sorted(package.rglob("*.py")):
+        module = ".".join(path.relative_to(package).with_suffix("").parts).removesuffix(".__init__")
+        if names := re.findall(r"(?m)^(?:async def|def|class) ([a-zA-Z]\w*)", path.read_text()):
+            found[module] = " ".join(names)
+    return found
+
+
 if __name__ == "__main__":
     package = Path(hf_diloco.__file__).parent
     source = "".join(path.read_text() for path in package.rglob("*.py"))
@@ -91,5 +101,6 @@ if __name__ == "__main__":
         "trainer_metrics": sorted(set(re.findall(r'"(diloco/\w+)"', source))),
         "variables": sorted(variables(source)),
         "modules": " ".join(sorted(module.name for module in pkgutil.walk_packages([str(package)], "hf_diloco."))),
+        "definitions": definitions(package),
     }
     print(json.dumps(interface, indent=2))

@@ -62,6 +62,20 @@ def test_released_modules_still_exist(interface):
     assert [name for name in interface.get("modules", "").split() if importlib.util.find_spec(name) is None] == []
 
 
+def test_released_names_import_or_are_listed_as_removed(release, interface):
+    # Modules that were added after 0.5.0 are internal.
+    public = json.loads((FIXTURES / "b0a7560" / "interface.json").read_text())["definitions"].keys()
+    is_early = RELEASES.index(release) < RELEASES.index("b0a7560")
+    missing = {
+        f"{module}.{name}"
+        for module, names in interface.get("definitions", {}).items()
+        for name in names.split()
+        if (is_early or module in public) and not hasattr(importlib.import_module(f"hf_diloco.{module}"), name)
+    }
+    unlisted = sorted(missing - set((FIXTURES / "removed_names.txt").read_text().splitlines()))
+    assert not unlisted, "Add these to MOVED_NAMES or to tests/releases/removed_names.txt:\n" + "\n".join(unlisted)
+
+
 def test_environment_variables_are_backward_compatible(interface):
     source = "".join(path.read_text() for path in Path(hf_diloco.__file__).parent.rglob("*.py"))
     assert set(interface.get("variables", [])) <= variables(source)
