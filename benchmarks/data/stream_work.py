@@ -4,7 +4,11 @@
 
 Eight learners take turns in one process, with the real readers and ledger but no model. The JSONL files are shuffled,
 tokenized and packed in batched maps. Exits with 1 if more than 1.25 documents are preprocessed for each one trained on,
-if a restart preprocesses more than two files per reader, or if the ledger of 100,000 shards takes 1 MB.
+if a restart rereads more than two files per reader, or if the ledger of 100,000 shards takes 1 MB.
+
+A restarted reader preprocesses an interrupted file up to where it stopped, and a second one if the first ends within
+its first batches. Apart from that, every start identifies the dataset by its first examples. That must not take more
+than one batch of the map, whatever the size of the files.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ from hf_diloco.protocol.syncer.members import Member
 NUM_READERS = 8
 DOCUMENTS_PER_BLOCK = 4
 BATCH_SIZE = 8
+MAP_BATCH_SIZE = 1000  # the default of Datasets
 OUTLOOK = Outlook(lead_steps=8, steps_left=1000, num_allotted=0, num_new=0)  # as with steps of a second or more
 
 
@@ -67,12 +72,17 @@ class Cluster:
         self.ledger.merged(who, reader.incarnation, 0, step.step, 1)
 
 
+def identify(stream: IterableDataset, batch_size: int, collate: Callable) -> Any:
+    """Inspect a stream, as a learner does before it joins."""
+    accelerator = Accelerator(cpu=True)
+    return source_of(accelerator.prepare(DataLoader(stream, batch_size, collate_fn=collate)), accelerator, 1)
+
+
 class Learner:
     """A process with one reader. Calling it returns the batch of its next step."""
 
     def __init__(self, cluster: Cluster, who: int, stream: IterableDataset, batch_size: int, collate: Callable) -> None:
-        accelerator = Accelerator(cpu=True)
-        source = source_of(accelerator.prepare(DataLoader(stream, batch_size, collate_fn=collate)), accelerator, 1)
+        source = identify(stream, batch_size, collate)
         self._cluster, self._who = cluster, who
         plan = cluster.join(who, source.spec)
         self._reader, self._stock = FileReader(source, plan), FileStock(source.spec, plan)
@@ -130,7 +140,10 @@ def measure_work(directory: Path, num_files: int, file_size: int) -> bool:
         write_files(directory / "corpus", files).shuffle(seed=0).map(tokenize, batched=True).map(pack, batched=True)
     )
     last_step = int(0.9 * num_files * file_size) // (NUM_READERS * BATCH_SIZE * DOCUMENTS_PER_BLOCK)
-    is_met = True
+    identify(stream, BATCH_SIZE, list)
+    num_probed = counts["preprocessed"]
+    print(f"each start preprocesses {num_probed:,} documents to identify the dataset")
+    is_met = num_probed <= MAP_BATCH_SIZE
     for num_steps in (last_step // 10, last_step):
         counts.clear()
         cluster = Cluster(NUM_READERS)
@@ -138,10 +151,10 @@ def measure_work(directory: Path, num_files: int, file_size: int) -> bool:
         ids = [one for _ in range(num_steps) for learner in learners for block in learner() for one in block["id"]]
         ratio = counts.pop("preprocessed") / len(ids)
         ids += [one for learner in start(cluster) for block in learner() for one in block["id"]]
-        num_reread = counts["preprocessed"] / NUM_READERS / file_size
+        num_reread = (counts["preprocessed"] / NUM_READERS - num_probed) / file_size
         print(
             f"{len(ids):,} documents trained, {len(ids) - len(set(ids))} repeated: {ratio:.2f} preprocessed for each; "
-            f"a restart preprocesses {num_reread:.2f} files per reader before its first step"
+            f"a restart rereads {num_reread:.2f} files per reader before its first step"
         )
         is_met &= num_reread <= 2
     return is_met and ratio <= 1.25
