@@ -90,11 +90,13 @@ def start_syncer(directory: Path, wire_format: str) -> tuple[subprocess.Popen[by
     return syncer, json.loads(status.read_text())["address"]
 
 
-def train(num_steps: int, *callbacks: TrainerCallback) -> int:
+def train(num_steps: int, *callbacks: TrainerCallback, is_tiny: bool) -> int:
     """Train a new model and return its number of parameters."""
     torch.manual_seed(0)
     on_gpu = torch.cuda.is_available()
-    width, depth = (1536, 14) if on_gpu else (512, 7)
+    width, depth, batch_size = (1536, 14, 32) if on_gpu else (512, 7, 4)
+    if is_tiny:
+        width, depth, batch_size = 64, 1, 1
     model = LlamaForCausalLM(
         LlamaConfig(
             vocab_size=4096, hidden_size=width, intermediate_size=3 * width, num_hidden_layers=depth,
@@ -105,7 +107,7 @@ def train(num_steps: int, *callbacks: TrainerCallback) -> int:
     dataset = [{"input_ids": row, "labels": row} for row in rows]
     with tempfile.TemporaryDirectory() as path:
         arguments = TrainingArguments(
-            output_dir=path, max_steps=num_steps, per_device_train_batch_size=32 if on_gpu else 4, use_cpu=not on_gpu,
+            output_dir=path, max_steps=num_steps, per_device_train_batch_size=batch_size, use_cpu=not on_gpu,
             report_to="none", save_strategy="no", logging_strategy="no", disable_tqdm=True,
         )  # fmt: skip
         Trainer(model=model, args=arguments, train_dataset=dataset, callbacks=list(callbacks)).train()
@@ -127,11 +129,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=60, help="steps that are measured")
     parser.add_argument("--wire_format", default="bf16")
+    parser.add_argument("--tiny", action="store_true", help="use a tiny model, only to check that the script runs")
     options = parser.parse_args()
     torch.set_num_threads(1)
     num_steps = WARM_UP_STEPS + options.steps + 1
     if torch.cuda.is_available():
-        train(num_steps, alone := StepClock())
+        train(num_steps, alone := StepClock(), is_tiny=options.tiny)
         print(f"without:  mean {sum(alone.steps()) / len(alone.steps()) * 1e3:8.2f} ms   {gpu_memory()}")
     with tempfile.TemporaryDirectory() as path:
         directory = Path(path) / "run"
@@ -139,7 +142,7 @@ def main() -> None:
         try:
             timed = Timed(DiLoCoPlugin(syncer=address, learner_id=0, token_file=str(directory / "token")))
             time_hook(timed)
-            num_parameters = train(num_steps, clock := StepClock(), timed)
+            num_parameters = train(num_steps, clock := StepClock(), timed, is_tiny=options.tiny)
             syncer.wait(timeout=60)
             merges = json.loads((directory / "status.json").read_text())["merges"]
         finally:

@@ -1,11 +1,15 @@
 """Tests that need a CUDA device: `make test-extra SUITE=gpu` uses GPUs, and `SUITE=emulated` the emulator."""
 
+import platform
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 import torch
 from transformers import TrainingArguments
+
+import hf_diloco
 
 sys.path.append(str(Path(__file__).parents[1] / "integrations"))  # for its small models and its in-process run
 from trainers import Run
@@ -13,6 +17,23 @@ from trainers import Run
 
 def pytest_report_header():
     return f"device: {torch.cuda.get_device_name()}"
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Print a report without host names or paths, which includes the figures that tests have recorded."""
+    reports = {outcome: terminalreporter.stats.get(outcome, []) for outcome in ("passed", "failed", "error", "skipped")}
+    libraries = ", ".join(f"{name} {version(name)}" for name in ("torch", "transformers", "accelerate"))
+    rows = [
+        ("Devices", f"{torch.cuda.device_count()} x {torch.cuda.get_device_name()}, CUDA {torch.version.cuda}"),
+        ("Versions", f"hf-diloco {hf_diloco.__version__}, {libraries}, Python {platform.python_version()}"),
+        ("Checks", ", ".join(f"{len(found)} {outcome}" for outcome, found in reports.items() if found)),
+    ]
+    rows += [("Failed", f"`{report.nodeid}`") for report in reports["failed"] + reports["error"]]
+    for report in reports["passed"] + reports["failed"]:
+        rows += report.user_properties
+    terminalreporter.section("report to paste into an issue")
+    for title, text in rows:
+        terminalreporter.line(f"- {title}: {text}")
 
 
 @pytest.fixture(autouse=True)
