@@ -79,8 +79,7 @@ suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root an
 suite-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
 	$(BIN)/python -c "import torch; torch.zeros(1).cuda()"
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
-	$(RUN) pytest tests/gpu/test_*.py tests/gpu/real_kernels.py
-	$(BIN)/python benchmarks/learner/callback_overhead.py
+	$(RUN) pytest tests/gpu/test_*.py tests/gpu/real_kernels.py tests/gpu/measurements.py
 
 suite-emulated: $(STAMP)  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
