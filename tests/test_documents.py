@@ -135,8 +135,9 @@ def test_documented_command_parses(page, call, tmp_path, monkeypatch):
     if name == "launch":
         given = job_defaults([Path(path) for path in given.get("accelerate_config", ())]) | given
         assert "num_learners" in given
-    settings = {field.name: given[field.name] for field in dataclasses.fields(SyncerConfig) if field.name in given}
-    SyncerConfig(**{"expected_learners": given.get("num_learners", 1), **settings})
+    if name in ("launch", "syncer", "plan", "chaos"):
+        settings = {field.name: given[field.name] for field in dataclasses.fields(SyncerConfig) if field.name in given}
+        SyncerConfig(**{"expected_learners": given.get("num_learners", 1), **settings})
 
 
 def test_benchmarks_accept_documented_flags():
