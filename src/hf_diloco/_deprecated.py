@@ -176,7 +176,7 @@ MOVED_MODULES: dict[str, list[str]] = {
     "syncer.evaluation": ["syncer.learners.evaluation"],
     "syncer.evictions": ["syncer.learners.evictions"],
     "syncer.export": ["syncer.export.model_directory"],
-    "syncer.extension": ["syncer.history.extension"],
+    "syncer.extension": ["syncer.history.extension", "legacy.syncer"],
     "syncer.gate": ["storage.global_model.gate"],
     "syncer.hangs": ["syncer.learners.hangs"],
     "syncer.health": ["syncer.status.health"],

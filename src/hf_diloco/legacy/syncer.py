@@ -8,6 +8,7 @@ from torch import Tensor
 
 from hf_diloco.storage import events
 from hf_diloco.storage.journal import read_entry
+from hf_diloco.storage.run_spec import RunSpec
 
 
 def read_difference(directory: Path, line: events.Round) -> Tensor | None:
@@ -22,3 +23,13 @@ def unsharded_data_warning(first: int, second: int) -> str:
         "dataset, they repeat each other's work. Give each its own data with {learner_id} in the program's arguments, "
         "or with shard_dataset in your own script. Ignore this if you split the data yourself."
     )
+
+
+def with_steps(run_spec: RunSpec, total_steps: int, *, is_explicit: bool = False) -> RunSpec:
+    """Return the description of a run by steps with another number of steps."""
+    return run_spec.with_length(total_steps, is_explicit=is_explicit)
+
+
+def with_epochs(run_spec: RunSpec, num_epochs: float) -> RunSpec:
+    """Return the description of a run by epochs with another number of epochs."""
+    return run_spec.with_length(num_epochs)
