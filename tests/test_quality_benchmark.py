@@ -15,9 +15,10 @@ NUM_STEPS, TOKENS_PER_STEP = 32, 64
 
 
 @pytest.fixture
-def tasks(monkeypatch):
+def tasks(monkeypatch, tmp_path_factory):
     monkeypatch.syspath_prepend(BENCHMARKS / "quality")
     module = importlib.import_module("quality_tasks")
+    monkeypatch.setattr(module, "CACHE", tmp_path_factory.getbasetemp() / "quality")
     for name, task in module.TASKS.items():
         tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="a*.py")
         monkeypatch.setitem(module.TASKS, name, tiny)
@@ -61,6 +62,12 @@ def test_diloco_and_baseline_train_on_same_number_of_tokens(quality, data_parall
     result = train(quality, num_learners=2, data_parallel=data_parallel)
     assert result.num_tokens == 2 * NUM_STEPS * TOKENS_PER_STEP
     assert result.loss < 0.9 * math.log(128)
+
+
+def test_baseline_grows_when_learners_join(quality):
+    ours, plain = (train(quality, num_learners=2, num_late=1, data_parallel=flag).num_tokens for flag in (False, True))
+    assert plain == 1.5 * NUM_STEPS * TOKENS_PER_STEP
+    assert ours == pytest.approx(plain, abs=2 * TOKENS_PER_STEP)
 
 
 def test_part_time_learners_train_at_most_half_of_the_time(quality):
@@ -144,7 +151,7 @@ def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tm
         return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 8e-3) ** 2, 0, 0)
 
     monkeypatch.setattr("quality_results.train", parabola)
-    rows, path = quality.select("^long"), tmp_path / "results.jsonl"
+    rows, path = quality.select("^size_107k"), tmp_path / "results.jsonl"
     for _ in range(2):
         quality.run_missing(quality.Results(path), rows, [1])
     search = [(True, 4e-3, 0), (True, 8e-3, 0), (True, 16e-3, 0)]

@@ -38,33 +38,32 @@ class FineTuning(Learner):
 
     def pretraining_loss(self) -> float:
         """Return the held-out loss on the text that the model was pre-trained on."""
-        return self._llama.loss(*held_out(replace(self._task, text=TASKS["base"].text)))
+        return self._llama.loss(*held_out(replace(self._task, text=TASKS[self._task.base].text)))
 
 
 class Lora(FineTuning):
-    """Supervised fine-tuning with PEFT's default LoRA (rank 8, scale 1) on all linear layers."""
-
-    RANK = 8
+    """Supervised fine-tuning with LoRA at a scale of 1 on all linear layers."""
 
     def prepare(self) -> None:
         linear = {name: weight for name, weight in self.weights.items() if name.endswith("_proj.weight")}
         self.weights = {}
-        self._adapters = []
+        self._factors = []
         for name, weight in linear.items():
-            down = torch.nn.Linear(weight.shape[1], self.RANK).weight.detach()
-            up = torch.zeros(len(weight), self.RANK)
+            down = torch.nn.Linear(weight.shape[1], self._task.lora_rank).weight.detach()
+            up = torch.zeros(len(weight), self._task.lora_rank)
             self.weights |= {f"{name}.lora_A": down, f"{name}.lora_B": up}
-            self._adapters.append((weight, weight.detach().clone(), down, up))
+            self._factors.append((weight, weight.detach().clone(), down, up))
+        self.adapters = tuple(self.weights)
         self._optimizers = [torch.optim.AdamW(self.weights.values(), weight_decay=0.0, fused=True)]
 
     def _merge_adapters(self) -> None:
-        for weight, frozen, down, up in self._adapters:
+        for weight, frozen, down, up in self._factors:
             torch.addmm(frozen, up, down, out=weight.data)
 
     def backward(self, inputs: Tensor, targets: Tensor) -> None:
         self._merge_adapters()
         super().backward(inputs, targets)
-        for weight, _, down, up in self._adapters:
+        for weight, _, down, up in self._factors:
             down.grad, up.grad = up.T @ weight.grad, weight.grad @ down.T
 
     def held_out_loss(self) -> float:

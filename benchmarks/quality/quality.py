@@ -2,7 +2,7 @@
 
     python benchmarks/quality/quality.py --report          # print the tables of the recorded results
     python benchmarks/quality/quality.py --again --docs    # after changing a default; updates docs/quality.md
-    python benchmarks/quality/quality.py --only "^dpo M=2" --results new.jsonl
+    python benchmarks/quality/quality.py --only "^dpo M=8" --results new.jsonl
 
 Small models are trained on one thread in virtual time, using the real protocol, merge and wire formats. Each result is
 appended to a file, so that an interrupted command can be resumed. The defaults get the learning rate that is best for
@@ -21,14 +21,16 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from post_training import METHODS
+from post_training import METHODS, Dpo
 from quality_results import Results, loss_cells, loss_change, markdown, update_page, with_seeds_of
 from quality_runs import Result, Setup
+from quality_tasks import TASKS
 
 RESULTS = Path(__file__).with_name("quality_results.jsonl")
 MIN_PROGRESS = 0.9
+MAX_MARGIN = 1.2  # the progress of DPO
 MAX_FORGETTING = 1.25
-_CURVE_DIVISORS = (10, 5, 1)  # of the best rate; these runs trace how data-parallel training forgets as it progresses
+_CURVE_DIVISORS = (1, 5, 10)  # of the best rate; these runs trace how data-parallel training forgets as it progresses
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,7 @@ class Row:
     setup: Setup
     divisor: int = 1  # of the baseline's best learning rate
     max_change: float = math.inf  # in the loss of pre-training
+    max_seeds: int | None = None
 
     @property
     def baseline(self) -> Setup:
@@ -46,12 +49,12 @@ class Row:
 
     @property
     def tuned(self) -> Setup:
-        """The setup whose best learning rate is used. Only a run with explicit settings gets its own."""
-        return self.setup if self.setup.settings else self.baseline
+        """The setup whose best learning rate is used. Only a run with a preset gets its own."""
+        return self.setup if "preset" in self.setup.settings else self.baseline
 
     def rate(self, results: Results) -> float:
         """Return the learning rate of hf-diloco."""
-        return results.best_rate(self.tuned) / (1 if self.setup.settings else self.divisor)
+        return results.best_rate(self.tuned) / (1 if self.tuned is self.setup else self.divisor)
 
     def runs(self, results: Results) -> tuple[list[Result], list[Result]]:
         """Return the runs of hf-diloco and of data-parallel training that have the same seeds."""
@@ -60,35 +63,41 @@ class Row:
         return with_seeds_of(ours, theirs), with_seeds_of(theirs, ours)
 
 
-def _grid(**labels: str) -> list[Row]:
-    return [
-        Row(label, Setup(task, num_learners), divisor)
-        for task, label in labels.items()
-        for num_learners in (2, 8)
-        for divisor in (1, 10)
-    ]
+def _at_two_rates(num_learners: int, **labels: str) -> list[Row]:
+    return [Row(label, Setup(task, num_learners), divisor) for task, label in labels.items() for divisor in (1, 10)]
 
 
 def _recipe(**settings: object) -> Row:
     flags = " ".join(f"--{name.replace('_', '-')} {value}" for name, value in settings.items())
     # The best rate on the seed of the search is unstable on others, which would flatter every recipe.
-    return Row(f"`{flags}`" if flags else "No flags", Setup("adamw", settings=settings), divisor=2)
+    return Row(f"`{flags}`", Setup("adamw", settings=settings), divisor=2)
 
 
 TABLES = {
-    "post_training": _grid(
-        sft="SFT", lora="SFT with LoRA", dpo="DPO", lora_dpo="DPO with LoRA", grpo="GRPO", reward="Reward model"
-    ),
+    "post_training": [
+        *_at_two_rates(8, sft="SFT", lora="SFT, LoRA of rank 8", dpo="DPO", lora_dpo="DPO, LoRA of rank 8"),
+        *_at_two_rates(8, grpo="GRPO", reward="Reward model"),
+        *_at_two_rates(2, lora_2_dpo="DPO, LoRA of rank 2", lora_32_dpo="DPO, LoRA of rank 32"),
+        *_at_two_rates(2, grpo="GRPO", bpe_sft="SFT with BPE"),
+    ],
     "pretraining": [
-        Row("AdamW, 3,000 steps", Setup("english"), max_change=0.01),
-        Row("AdamW, 6,000 steps", Setup("long"), max_change=0.01),
-        Row("AdamW, 3,000 steps", Setup("english", 16), max_change=0.02),
-        Row("Muon", Setup("muon"), max_change=0.03),
-        Row("Experts", Setup("experts"), max_change=0.03),
-        *_grid(adamw="AdamW", muon="Muon", experts="Experts"),
+        Row("3,000 steps", Setup("tied"), max_change=0.01),
+        Row("3,000 steps, `--merge balanced`", Setup("tied", settings={"merge": "balanced"}), max_seeds=1),
+        Row("3,000 steps, untied embeddings", Setup("untied"), max_change=0.01),
+        Row("Many learners", Setup("bpe", 16), max_change=0.03),
+        Row("Muon", Setup("bpe_muon", 8), max_change=0.03),
+        Row("Muon, `--sync-every 6`", Setup("bpe_muon", 8, {"sync_every": 6}), max_seeds=1),
+        Row("Eight times the batch", Setup("large_batch"), max_change=0.03, max_seeds=1),
+        Row("16 experts", Setup("experts"), max_change=0.03),
+        Row("Two sites with English, two with code", Setup("sites"), max_change=0.03),
+        Row("Three learners join halfway", Setup("bpe", num_late=3), max_change=0.03),
+    ],
+    "sizes": [
+        Row("10,000 parameters", Setup("size_10k"), max_change=0.01),
+        Row("27,000 parameters", Setup("size_27k"), max_change=0.01),
+        Row("107,000 parameters", Setup("size_107k"), max_change=0.01, max_seeds=1),
     ],
     "recipes": [
-        _recipe(),
         _recipe(preset="paper"),
         _recipe(preset="paper", outer_lr=0.7, outer_momentum=0.6),
         _recipe(preset="paper", outer_lr=1.0, outer_momentum=0.3),
@@ -120,19 +129,22 @@ def compare(results: Results, row: Row) -> tuple[dict[str, str], bool]:
     ours, theirs = row.runs(results)
     rate = f"{ours[0].lr:g}" + ("\\*" if results.untried_rates(row.tuned) else "")
     cells = {"Run": row.label, "Learners": str(row.setup.num_learners), "Rate": rate}
-    if row.setup.task not in METHODS:
+    method = TASKS[row.setup.task].post_training
+    if method is None:
         return cells | loss_cells(ours, theirs), loss_change(ours, theirs) <= row.max_change
     best = results.best_rate(row.baseline)
     baselines = [with_seeds_of(results.at(row.baseline, best / divisor), ours) for divisor in _CURVE_DIVISORS]
     progress, forgetting = relative_progress(ours, theirs), relative_forgetting(ours, baselines)
     cells |= {
-        "Run": f"{row.label}: {METHODS[row.setup.task].measure} from {_mean(ours, 'initial_score'):.2f}",
+        "Run": f"{row.label}: {METHODS[method].measure} from {_mean(ours, 'initial_score'):.2f}",
         "Baseline": f"{_mean(theirs, 'score'):.3f}",
         "hf-diloco": f"{_mean(ours, 'score'):.3f}",
         "Progress": f"{progress:.2f}",
         "Forgetting": f"{_mean(ours, 'forgetting'):.2f} ({forgetting:.2f})",
+        "Seeds": str(len(ours)),
     }
-    return cells, progress >= MIN_PROGRESS and forgetting <= MAX_FORGETTING
+    max_progress = MAX_MARGIN if issubclass(METHODS[method], Dpo) else math.inf
+    return cells, MIN_PROGRESS <= progress <= max_progress and forgetting <= MAX_FORGETTING
 
 
 def _measured(results: Results, rows: list[Row]) -> list[Row]:
@@ -148,7 +160,7 @@ def tables(results: Results) -> dict[str, str]:
 def select(pattern: str) -> list[Row]:
     rows = [row for table in TABLES.values() for row in table if re.search(pattern, row.setup.name)]
     if not rows:
-        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {Setup('dpo', 2).name!r}.")
+        raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {Setup('dpo', 8).name!r}.")
     return rows
 
 
@@ -156,10 +168,12 @@ def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches
     """Run one seed after another, so that the results are comparable even if the command is interrupted."""
     for seed in seeds:
         for row in rows:
+            if seed not in seeds[: row.max_seeds]:
+                continue
             if searches:
                 results.search(row.baseline)
                 results.search(row.tuned)
-            for divisor in _CURVE_DIVISORS if row.setup.task in METHODS else [row.divisor]:
+            for divisor in _CURVE_DIVISORS if TASKS[row.setup.task].post_training else [row.divisor]:
                 results.measure(row.baseline, results.best_rate(row.baseline) / divisor, seed)
             results.measure(row.setup, row.rate(results), seed)
 
@@ -167,7 +181,7 @@ def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the setups whose name matches")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[22, 23, 24])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
     parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")

@@ -7,6 +7,7 @@ import math
 import time
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from post_training import METHODS
@@ -43,6 +44,7 @@ class Setup:
     jitter: float = 0.0
     time_scale: float = 1.0  # multiplies the duration of every step and transfer
     num_part_time: int = 0  # learners that are killed repeatedly, and are down half of the time
+    num_late: int = 0  # learners that join halfway, when the batch of data-parallel training grows likewise
     absence: Absence | None = None  # the run is evaluated as soon as the absent learners have been merged
 
     @property
@@ -51,7 +53,15 @@ class Setup:
         words = [self.task, f"M={self.num_learners}", "data-parallel" if self.data_parallel else "diloco"]
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
         words += [":".join(f"{seconds:g}" for seconds in self.step_seconds)] if self.step_seconds else []
-        for name in ("link_seconds", "bytes_per_second", "jitter", "time_scale", "num_part_time", "absence"):
+        for name in (
+            "link_seconds",
+            "bytes_per_second",
+            "jitter",
+            "time_scale",
+            "num_part_time",
+            "num_late",
+            "absence",
+        ):
             if getattr(self, name) != getattr(Setup, name):
                 words.append(f"{name}={getattr(self, name)}")
         return " ".join(words)
@@ -112,14 +122,16 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     started = time.process_time()
     task = TASKS[setup.task]
     shards = range(setup.num_learners)
-    config = config_from_dict({"total_steps": task.num_steps, "expected_learners": len(shards), **setup.settings})
-    if not setup.data_parallel:
-        task = task.for_learners(config)
+    expected = {} if setup.num_late else {"expected_learners": len(shards)}
+    config = config_from_dict({"total_steps": task.num_steps, **expected, **setup.settings})
     kind = METHODS[task.post_training] if task.post_training else Learner
-    learners = [
-        kind(task, batches(task, seed, own, len(shards)), seed=seed, lr=lr, muon=task.muon)
-        for own in ([shards] if setup.data_parallel else [[shard] for shard in shards])
-    ]
+    if setup.data_parallel:
+        halfway = task.num_steps // 2
+        early = islice(batches(task, seed, shards[: len(shards) - setup.num_late], len(shards)), halfway)
+        streams = [chain(early, islice(batches(task, seed, shards, len(shards)), halfway, None))]
+    else:
+        streams = [batches(task, seed, [shard], len(shards)) for shard in shards]
+    learners = [kind(task, stream, seed=seed, lr=lr, muon=task.muon) for stream in streams]
     first = learners[0]
     measured = {}
     if task.post_training:
@@ -138,7 +150,11 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
 
 def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], seed: int) -> dict[str, Any]:
     """Train, load the global model into the first learner, and return the fields of `Result` that describe the run."""
-    run = MeteredRun(config, learners, setup.speeds, seed=seed)
+    num_early = len(learners) - setup.num_late
+    start_seconds = [0.0] * num_early + [config.total_steps / 2] * setup.num_late
+    for late in learners[num_early:]:
+        late.forget()  # for the warm-up of a learner without optimizer state
+    run = MeteredRun(config, learners, setup.speeds, seed=seed, start_seconds=start_seconds)
     shift_seconds = config.total_steps / (2 * _NUM_SHIFTS)
     for learner_id in range(setup.num_part_time):
         for shift in range(_NUM_SHIFTS):

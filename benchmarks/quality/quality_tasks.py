@@ -1,34 +1,38 @@
 """Models, datasets and the inner training step of the quality benchmark (see quality.py).
 
-Each character is a token. The text is a dictionary of English (Debian's dict-gcide) or Python source code. Training
-follows the Trainer's defaults (AdamW, gradient norm clipped to 1, linear decay, and no weight decay unless the task
-sets it), with a 5 % warm-up and no dropout.
+The text is a dictionary of English (Debian's dict-gcide) or Python source code, in BPE tokens or in characters.
+Training follows the Trainer's defaults (AdamW, gradient norm clipped to 1, linear decay, and no weight decay unless the
+task sets it), with a 5 % warm-up and no dropout.
 """
 
 from __future__ import annotations
 
 import copy
 import gzip
+import os
 import sysconfig
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import torch
 import transformers
 from small_llama import SmallLlama
+from tokenizers import ByteLevelBPETokenizer
 from torch import Tensor, nn
 
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.learner.warm_up import warm_up
+from hf_diloco.protocol.schedule import Schedule
 
 SEQUENCE_LENGTH = 32
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
+CACHE = Path(__file__).parents[2] / "build" / "quality"  # tokenized text and pre-trained models
 _NUM_CHARACTERS = 128
+_NUM_BPE_CHUNKS = {"english": 9500, "torch": 1000}  # enough for one pass of the longest run
 _NUM_HELD_OUT = 40_000  # sequences of a corpus
 _CHUNK = 2048  # characters; a chunk is either trained on or held out
 
@@ -45,38 +49,50 @@ class Task:
     batch_size: int = 4  # sequences per learner and step
     num_held_out: int = 2048  # sequences
     llama: tuple[int, int, int] = (2, 64, 192)  # layers, hidden size and MLP size
+    vocab_size: int = _NUM_CHARACTERS  # a larger one is that of a BPE tokenizer
+    is_tied: bool = False  # the embeddings and the head
+    lora_rank: int = 8
     num_experts: int = 1  # with more, the model is a Mixtral that routes each token to two
     weight_decay: float = 0.0
     muon: bool = False  # for the matrices of the layers
-    post_training: str | None = None  # a method in post_training.py, which starts from the model of the task "base"
-    num_clipped_together: int = 1
-
-    def for_learners(self, config: SyncerConfig) -> Task:
-        """Return the task with the weight decay and the clipping that a run gives its learners."""
-        return replace(
-            self,
-            weight_decay=self.weight_decay * config.weight_decay_factor,
-            num_clipped_together=num_clipped_together(config, config.expected_learners),
-        )
+    post_training: str | None = None  # a method in post_training.py
+    base: str = "base"  # the task whose model is post-trained
+    other_text: str | None = None  # of every second learner, and of half of the held-out examples
 
 
 _SHORT = Task(text="torch", num_steps=500, first_lr=2e-3)
 _ENGLISH = Task(num_steps=3000, weight_decay=0.1, num_held_out=4096, first_lr=4e-3)
 _TUNING = Task(num_steps=200, num_held_out=512, first_lr=1e-3)
+_BPE = replace(_ENGLISH, vocab_size=4096, is_tied=True, llama=(2, 32, 96), num_held_out=2048, first_lr=8e-3)
+_SHORT_BPE = replace(_BPE, num_steps=1000)
 TASKS = {
+    "tied": _BPE,
+    "untied": replace(_BPE, is_tied=False),
+    "bpe": _SHORT_BPE,
+    "bpe_muon": replace(_SHORT_BPE, muon=True),
+    "large_batch": replace(_SHORT_BPE, batch_size=32),
+    "experts": replace(_SHORT_BPE, llama=(2, 32, 32), num_experts=16),
+    "sites": replace(_SHORT_BPE, other_text="torch"),
+    # With four learners, these train on 20 tokens for each parameter outside the embeddings.
+    "size_10k": replace(_BPE, llama=(1, 32, 64), num_steps=400),
+    "size_27k": replace(_BPE, num_steps=1050),
+    "size_107k": replace(_BPE, llama=(2, 64, 192), num_steps=4170, first_lr=4e-3),
+    "bpe_sft": replace(
+        _BPE, post_training="sft", base="tied", text="torch", num_steps=200, weight_decay=0.0, num_held_out=512
+    ),
     "short": _SHORT,
     "medium": replace(_SHORT, num_steps=1000),
     "llama-0.1m": replace(_SHORT, text="*.py"),
     "english": _ENGLISH,
-    "long": replace(_ENGLISH, num_steps=6000),
     "adamw": replace(_ENGLISH, num_steps=1000),
     "muon": replace(_ENGLISH, num_steps=1000, muon=True, first_lr=8e-3),
-    "experts": replace(_ENGLISH, num_steps=1000, llama=(2, 64, 64), num_experts=4),
     "base": replace(_ENGLISH, batch_size=16),
     "sft": replace(_TUNING, post_training="sft", text="torch", first_lr=4e-3),
     "lora": replace(_TUNING, post_training="lora", text="torch", first_lr=16e-3),
     "dpo": replace(_TUNING, post_training="dpo"),
     "lora_dpo": replace(_TUNING, post_training="lora_dpo", first_lr=4e-3),
+    "lora_2_dpo": replace(_TUNING, post_training="lora_dpo", lora_rank=2, first_lr=8e-3),
+    "lora_32_dpo": replace(_TUNING, post_training="lora_dpo", lora_rank=32, first_lr=2e-3),
     "grpo": replace(_TUNING, post_training="grpo"),
     "reward": replace(_TUNING, post_training="reward"),
 }
@@ -85,11 +101,12 @@ TASKS = {
 def build_model(task: Task, seed: int) -> nn.Module:
     """Return the initial model, which depends only on the seed."""
     if task.post_training:
-        return copy.deepcopy(_trained_model(TASKS["base"]))
+        return copy.deepcopy(_trained_model(TASKS[task.base]))
     torch.manual_seed(seed)
     num_layers, hidden_size, mlp_size = task.llama
     settings = {
-        "vocab_size": _NUM_CHARACTERS,
+        "vocab_size": task.vocab_size,
+        "tie_word_embeddings": task.is_tied,
         "hidden_size": hidden_size,
         "intermediate_size": mlp_size,
         "num_hidden_layers": num_layers,
@@ -106,9 +123,15 @@ def build_model(task: Task, seed: int) -> nn.Module:
 
 @cache
 def _trained_model(task: Task) -> nn.Module:
-    learner = Learner(task, batches(task, 0, [0], 1), seed=0, lr=task.first_lr)
-    learner.train_alone()
-    return learner.model
+    def train() -> Tensor:
+        learner = Learner(task, batches(task, 0, [0], 1), seed=0, lr=task.first_lr)
+        learner.train_alone()
+        return nn.utils.parameters_to_vector(learner.model.parameters()).detach()
+
+    model = build_model(task, 0)
+    recipe = task.text, task.vocab_size, task.is_tied, *task.llama, task.num_steps, task.batch_size, task.first_lr
+    nn.utils.vector_to_parameters(_stored("-".join(map(str, recipe)), train), model.parameters())
+    return model
 
 
 @cache
@@ -127,8 +150,8 @@ def _library_sequences(pattern: str) -> tuple[Tensor, Tensor]:
 
 
 @cache
-def _corpus_sequences(name: str) -> tuple[Tensor, Tensor]:
-    """Return training and held-out sequences from the dictionary or from the sources of PyTorch."""
+def _corpus_chunks(name: str) -> Tensor:
+    """Return the dictionary or the sources of PyTorch as shuffled rows of characters."""
     if name == "torch":
         paths = sorted(Path(torch.__file__).parent.glob("**/*.py"))
         text = " ".join(path.read_text("ascii", errors="ignore") for path in paths).encode()
@@ -138,18 +161,66 @@ def _corpus_sequences(name: str) -> tuple[Tensor, Tensor]:
         raise SystemExit(f"{DICTIONARY} is missing. Install it with `apt-get install dict-gcide`.")
     tokens = torch.frombuffer(bytearray(b" ".join(text.split())), dtype=torch.uint8).clamp(max=_NUM_CHARACTERS - 1)
     chunks = tokens.unfold(0, _CHUNK + 1, _CHUNK + 1)
-    rows = chunks[_shuffled(len(chunks), 0)].unfold(1, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH).flatten(0, 1).long()
-    return rows[_NUM_HELD_OUT:], rows[:_NUM_HELD_OUT]
+    return chunks[_shuffled(len(chunks), 0)]
+
+
+def _texts(name: str, num_chunks: int) -> list[str]:
+    return [chunk.numpy().tobytes().decode() for chunk in _corpus_chunks(name)[:num_chunks]]
+
+
+def _bpe_tokens(name: str, vocab_size: int) -> Tensor:
+    """Encode a corpus with a tokenizer that has seen both, so that each corpus leaves some tokens rare."""
+    tokenizer = ByteLevelBPETokenizer()
+    sample = _texts("english", 800) + _texts("torch", 200)
+    tokenizer.train_from_iterator(sample, vocab_size=vocab_size, show_progress=False)
+    encode_word = cache(lambda word: tokenizer.encode(f" {word}").ids)
+    words = " ".join(_texts(name, _NUM_BPE_CHUNKS[name])).split()
+    return torch.tensor([token for word in words for token in encode_word(word)], dtype=torch.int32)
+
+
+def _stored(name: str, compute: Callable[[], Tensor]) -> Tensor:
+    """Return a tensor that is computed only once in a checkout."""
+    path = CACHE / f"{name}.pt"
+    if not path.exists():
+        CACHE.mkdir(parents=True, exist_ok=True)
+        unfinished = path.with_suffix(f".{os.getpid()}")
+        torch.save(compute(), unfinished)
+        unfinished.replace(path)
+    return torch.load(path)
+
+
+@cache
+def _corpus_sequences(name: str, vocab_size: int) -> tuple[Tensor, Tensor]:
+    """Return the training and held-out sequences of a corpus."""
+    if vocab_size == _NUM_CHARACTERS:
+        chunks, num_held_out = _corpus_chunks(name), _NUM_HELD_OUT
+    else:
+        chunks = _stored(f"{name}-{vocab_size}", partial(_bpe_tokens, name, vocab_size))[None]
+        num_held_out = _NUM_HELD_OUT // 8
+    rows = chunks.unfold(1, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH).flatten(0, 1).long()
+    return rows[num_held_out:], rows[:num_held_out]
 
 
 def dataset(task: Task) -> list[Examples]:
     """Return the training and held-out examples."""
-    parts = _library_sequences(task.text) if task.text.endswith(".py") else _corpus_sequences(task.text)
+    is_library = task.text.endswith(".py")
+    parts = _library_sequences(task.text) if is_library else _corpus_sequences(task.text, task.vocab_size)
     return [(part[:, :-1], part[:, 1:]) for part in parts]
+
+
+def _of_shard(task: Task, shard: int) -> Task:
+    return replace(task, text=task.other_text if shard % 2 else task.text, other_text=None)
+
+
+def _joined(parts: Sequence[Examples]) -> Examples:
+    inputs, targets = zip(*parts, strict=True)
+    return torch.cat(inputs), torch.cat(targets)
 
 
 def held_out(task: Task) -> Examples:
     """Return the examples that a task is evaluated on."""
+    if task.other_text:
+        return _joined([held_out(_of_shard(task, shard)) for shard in (0, 1)])
     inputs, targets = dataset(task)[1]
     rows = _shuffled(len(inputs), 0)[: task.num_held_out]
     return inputs[rows], targets[rows]
@@ -157,6 +228,9 @@ def held_out(task: Task) -> Examples:
 
 def batches(task: Task, seed: int, shards: Sequence[int], num_shards: int) -> Iterator[Examples]:
     """Return one batch of each given shard per step, so that all methods train on the same examples at each step."""
+    if task.other_text:
+        streams = [batches(_of_shard(task, shard), seed, [shard], num_shards) for shard in shards]
+        return map(_joined, zip(*streams, strict=True))
     inputs, targets = dataset(task)[0]
     size = num_shards * task.batch_size
     steps = _shuffled(len(inputs), seed).unfold(0, size, size)[: task.num_steps]
@@ -206,6 +280,8 @@ def _muon_optimizers(weights: dict[str, Tensor], weight_decay: float) -> list[to
 class Learner:
     """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_run.Model`."""
 
+    schedule = Schedule()  # a run replaces it before each step
+
     def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: bool = False) -> None:
         self.model = build_model(task, seed)
         self.weights = dict(self.model.named_parameters())  # the trainable ones
@@ -230,25 +306,29 @@ class Learner:
     def begin_step(self, global_step: int) -> None:
         total = self._task.num_steps
         factor = min(1.0, (global_step + 1) / (0.05 * total), (total - global_step) / (0.95 * total))
-        self._lr = self._peak_lr * factor
+        self._lr = self._peak_lr * factor * self.schedule.rate_factor
 
     def end_step(self) -> int:
         inputs, targets = next(self._data)
         self.backward(inputs, targets)
+        weight_decay = self._task.weight_decay * self.schedule.decay_factor
         if self._optimizers:
             norm = nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
             torch._foreach_mul_([weight.grad for weight in self.weights.values()], self._clipping_correction(norm))
             for optimizer in self._optimizers:
-                optimizer.param_groups[0]["lr"] = self._lr
+                optimizer.param_groups[0].update(lr=self._lr, weight_decay=weight_decay)
                 optimizer.step()
         else:
             correction = self._clipping_correction(self._llama.flat.grad.norm())
-            self._llama.adamw_step(self._lr, self._task.weight_decay, correction)
+            self._llama.adamw_step(self._lr, weight_decay, correction)
         self.num_tokens += inputs.numel()
         return inputs.numel()
 
     def _clipping_correction(self, norm: Tensor) -> float:
-        return float(self._clipping.correction(norm, 1.0, self._task.num_clipped_together))
+        num_learners = self.schedule.num_clipped_together
+        if num_learners == 1:
+            return 1.0
+        return float(self._clipping.correction(norm, 1.0, num_learners, keeps_norm=self.schedule.keeps_gradient_norm))
 
     def backward(self, inputs: Tensor, targets: Tensor) -> None:
         """Overwrite the gradients of the trainable weights."""

@@ -1,4 +1,4 @@
-// The loss and gradient of a small Llama or Mixtral. small_llama.py defines LAYERS, HIDDEN, MLP, EXPERTS and VOCAB.
+// The loss and gradient of a small Llama or Mixtral. small_llama.py defines LAYERS, HIDDEN, MLP, EXPERTS, VOCAB and TIED.
 //
 // A sequence has 32 tokens and an attention head has 32 features. Activations are stored as one row per feature, so that
 // every inner loop runs over the tokens. All functions named *_backward add to the gradients that they are given.
@@ -10,6 +10,7 @@
 
 #define TOKENS 32
 #define HEAD 32
+#define HEAD_PART 32  // rows of the language model head
 #define ROUTED (EXPERTS > 1 ? EXPERTS : 0)  // a Llama has one expert and no router
 #define EACH(index, count) for (int index = 0; index < (count); index++)
 
@@ -17,9 +18,11 @@ typedef float Row[TOKENS];
 #ifdef __AVX512F__
 #define NUM_LANES 16
 #define TILE_ROWS 8
+#define WIDE_VECTORS __attribute__((target("prefer-vector-width=512")))
 #else
 #define NUM_LANES 8
 #define TILE_ROWS 4
+#define WIDE_VECTORS
 #endif
 typedef float Lanes __attribute__((vector_size(NUM_LANES * sizeof(float)), aligned(4), may_alias));
 
@@ -33,8 +36,10 @@ typedef struct {
 typedef struct {
     float embedding[VOCAB][HIDDEN];
     Layer layers[LAYERS];
-    float norm[HIDDEN], head[VOCAB * HIDDEN];
+    float norm[HIDDEN], head[TIED ? 0 : VOCAB * HIDDEN];
 } Model;
+
+#define HEAD_OF(model) (TIED ? (float *)(model)->embedding : (float *)(model)->head)
 
 typedef struct {
     Row scale, unit[HIDDEN], output[HIDDEN];
@@ -231,30 +236,39 @@ static void mlp_backward(Row *d_x, Layer *d_layer, const Layer *layer, Activatio
     normalize_backward(d_x, d_layer->mlp_norm, d_normed, layer->mlp_norm, &saved->mlp_norm);
 }
 
-// Compute the logits of one sequence.
-void forward(Row *logits, Pass *saved, const Model *model, const int64_t *inputs) {
+static void body_forward(Pass *saved, const Model *model, const int64_t *inputs) {
     _Alignas(64) Row x[HIDDEN];
     memset(saved, 0, sizeof *saved);
-    memset(logits, 0, VOCAB * sizeof(Row));
     EACH(t, TOKENS) EACH(i, HIDDEN) x[i][t] = model->embedding[inputs[t]][i];
     EACH(index, LAYERS) {
         attention_forward(x, &model->layers[index], &saved->layers[index]);
         mlp_forward(x, &model->layers[index], &saved->layers[index]);
     }
     normalize(&saved->norm, model->norm, x);
-    add_linear(logits, model->head, saved->norm.output, VOCAB, HIDDEN);
 }
 
-// Add the gradient of one sequence to `d_model`.
-void backward(Model *d_model, Row *d_logits, Pass *saved, const Model *model, const int64_t *inputs) {
-    _Alignas(64) Row d_normed[HIDDEN] = {0}, d_x[HIDDEN] = {0};
-    linear_backward(d_normed, d_model->head, d_logits, model->head, saved->norm.output, VOCAB, HIDDEN);
+static void body_backward(Model *d_model, Row *d_normed, Pass *saved, const Model *model, const int64_t *inputs) {
+    _Alignas(64) Row d_x[HIDDEN] = {0};
     normalize_backward(d_x, d_model->norm, d_normed, model->norm, &saved->norm);
     for (int index = LAYERS - 1; index >= 0; index--) {
         mlp_backward(d_x, &d_model->layers[index], &model->layers[index], &saved->layers[index]);
         attention_backward(d_x, &d_model->layers[index], &model->layers[index], &saved->layers[index]);
     }
     EACH(t, TOKENS) EACH(i, HIDDEN) d_model->embedding[inputs[t]][i] += d_x[i][t];
+}
+
+// Compute the logits of one sequence.
+void forward(Row *logits, Pass *saved, const Model *model, const int64_t *inputs) {
+    body_forward(saved, model, inputs);
+    memset(logits, 0, VOCAB * sizeof(Row));
+    add_linear(logits, HEAD_OF(model), saved->norm.output, VOCAB, HIDDEN);
+}
+
+// Add the gradient of one sequence to `d_model`.
+void backward(Model *d_model, Row *d_logits, Pass *saved, const Model *model, const int64_t *inputs) {
+    _Alignas(64) Row d_normed[HIDDEN] = {0};
+    linear_backward(d_normed, HEAD_OF(d_model), d_logits, HEAD_OF(model), saved->norm.output, VOCAB, HIDDEN);
+    body_backward(d_model, d_normed, saved, model, inputs);
 }
 
 // Return the summed loss of one sequence. Unless `d_model` is null, add `scale` times its gradient to it.
@@ -274,12 +288,55 @@ static float sequence_loss(Model *d_model, const Model *model, const int64_t *in
     return loss;
 }
 
+// e to the power of x, for x between -40 and 40. Unlike expf, it is inlined into vectorized loops.
+static inline float exponential(float x) {
+    float power = x * 1.44269504f, whole = rintf(power), f = power - whole;
+    union { int32_t bits; float value; } scale = {((int32_t)whole + 127) << 23};
+    float tail = 0.0555033247f + f * (0.00961843736f + f * (0.00133988744f + f * 0.000153533619f));
+    return scale.value * (1 + f * (0.693147203f + f * (0.240226479f + f * tail)));
+}
+
+// A faster `sequence_loss` for a large vocabulary. The head is processed in parts that fit the cache. `odds` are relative
+// to the target's probability, and instead of normalizing them, the smaller operand of each product is divided by their sum.
+WIDE_VECTORS static float fused_loss(Model *d_model, const Model *model, const int64_t *inputs, const int64_t *targets, float scale) {
+    _Alignas(64) Pass saved;
+    _Alignas(64) Row odds[VOCAB], target = {0}, sum = {0}, d_normed[HIDDEN] = {0}, scaled[HIDDEN];
+    const float *head = HEAD_OF(model);
+    Row *normed = saved.norm.output;
+    body_forward(&saved, model, inputs);
+    EACH(t, TOKENS) EACH(i, HIDDEN) target[t] += head[targets[t] * HIDDEN + i] * normed[i][t];
+    for (int first = 0; first < VOCAB; first += HEAD_PART) {
+        Row *part = odds + first;
+        EACH(i, HEAD_PART) EACH(t, TOKENS) part[i][t] = -target[t];
+        add_linear(part, head + first * HIDDEN, normed, HEAD_PART, HIDDEN);
+        EACH(i, HEAD_PART) EACH(t, TOKENS) {
+            part[i][t] = exponential(fmaxf(fminf(part[i][t], 40), -40));
+            sum[t] += part[i][t];
+        }
+        if (d_model) add_transposed_linear(d_normed, head + first * HIDDEN, part, HEAD_PART, HIDDEN);
+    }
+    float loss = 0;
+    EACH(t, TOKENS) loss += logf(sum[t]);
+    if (!d_model) return loss;
+
+    EACH(t, TOKENS) odds[targets[t]][t] -= sum[t];
+    EACH(i, HIDDEN) EACH(t, TOKENS) {
+        d_normed[i][t] = scale * (d_normed[i][t] / sum[t] - head[targets[t] * HIDDEN + i]);
+        scaled[i][t] = scale * normed[i][t] / sum[t];
+    }
+    add_outer_product(HEAD_OF(d_model), odds, scaled, VOCAB, HIDDEN);
+    body_backward(d_model, d_normed, &saved, model, inputs);
+    return loss;
+}
+
 // Return the mean loss of a batch. Unless `d_model` is null, overwrite it with the gradient.
 double batch_loss(Model *d_model, const Model *model, const int64_t *inputs, const int64_t *targets, int num_sequences) {
     float scale = 1.0f / (num_sequences * TOKENS);
     double loss = 0;
     if (d_model) memset(d_model, 0, sizeof *d_model);
-    EACH(row, num_sequences) loss += sequence_loss(d_model, model, inputs + row * TOKENS, targets + row * TOKENS, scale);
+    EACH(row, num_sequences) {
+        loss += (VOCAB > 128 ? fused_loss : sequence_loss)(d_model, model, inputs + row * TOKENS, targets + row * TOKENS, scale);
+    }
     return loss * scale;
 }
 

@@ -52,6 +52,7 @@ class SmallLlama:
             MLP=config.intermediate_size,
             EXPERTS=getattr(config, "num_local_experts", 1),
             VOCAB=config.vocab_size,
+            TIED=int(config.tie_word_embeddings),
         )
         self._vocab_size = config.vocab_size
         weights = list(model.parameters())

@@ -1,4 +1,4 @@
-"""Tests for the outer step of the default merge rule."""
+"""Tests for the outer step of the `balanced` merge rule."""
 
 import pytest
 import torch
@@ -33,7 +33,7 @@ def test_singular_values_of_the_step(arithmetic, name, num_learners, weight, cos
     layout = FragmentLayout.build({name: (32, 32)}, 1)
     (fragment,) = layout.fragments
     value, update = torch.full((1024,), weight), SINGULAR_VALUES.diag().flatten()
-    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
+    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig(merge="balanced"))
     optimizer.load_state_dict({"value": 1e-6 * cosine * update})  # too short to change the direction
     arithmetic.step_and_publish(fragment, optimizer, update, num_learners, value.clone(), "bf16")
     expected = torch.tensor([dominant] + [weak] * 31).float().diag()
@@ -47,7 +47,7 @@ def test_all_directions_of_an_adapter_get_the_same_boost(arithmetic, size, boost
     (fragment,) = layout.fragments
     value, update = torch.ones(4096), (SINGULAR_VALUES[:8, None] * torch.eye(8, 512)).flatten()
     update *= size * value.norm() / update.norm()
-    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
+    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig(merge="balanced"))
     optimizer.load_state_dict({"value": update})
     arithmetic.step_and_publish(fragment, optimizer, update.clone(), 4, value.clone(), "bf16")
     torch.testing.assert_close(1 - value, boost * update)

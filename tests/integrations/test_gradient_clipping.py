@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from accelerate import Accelerator
+from torch.nn.utils import clip_grad_norm_
 from trainers import Run
 from transformers import TrainerCallback
 
@@ -24,16 +25,26 @@ class Norms(TrainerCallback):
 
 @pytest.mark.parametrize(
     ("settings", "optim", "expected"),
-    [({}, "adamw_torch", 0.02), ({}, "sgd", 0.01), ({"outer_lr": 0.7}, "adamw_torch", 0.01)],
+    [
+        ({}, "adamw_torch", [0.01, 0.02]),
+        ({"merge": "balanced"}, "adamw_torch", [0.02, 0.04]),
+        ({}, "sgd", [0.01, 0.01]),
+        ({"outer_lr": 0.7}, "adamw_torch", [0.01, 0.01]),
+    ],
 )
-def test_trainer_clips_for_four_learners_from_its_first_step(tmp_path, settings, optim, expected):
+def test_trainer_clips_a_hard_batch_for_four_learners(tmp_path, settings, optim, expected):
     run, norms = Run(tmp_path, expected_learners=4, start_timeout_seconds=0, **settings), Norms()
-    trainer = run.trainer(0, norms, max_steps=1, max_grad_norm=0.01, optim=optim)
+    trainer = run.trainer(0, norms, max_steps=2, max_grad_norm=0.01, optim=optim)
+    for weight in trainer.model.parameters():
+        weight.register_hook(lambda gradient: gradient * 1e4**trainer.state.global_step)
+    # With tensor parallelism, Trainer clips without the accelerator.
+    trainer._clip_grad_norm = lambda model: clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
     try:
         run.train(trainer)
     finally:
         run.end()
-    assert norms.clipped == pytest.approx([expected], rel=1e-4)
+    assert norms.clipped == pytest.approx(expected, rel=1e-4)
+    assert trainer.args.max_grad_norm == 0.01
     assert "clip_grad_norm_" not in vars(trainer.accelerator)
 
 

@@ -1,24 +1,13 @@
-"""Adapts the outer step of the `balanced` merge rule to the size and the persistence of the merged update Δ.
+"""The `balanced` merge rule of release 0.6. Its stored runs replay only with these constants.
 
-The boost and the outer momentum extrapolate Δ, and orthogonalization shortens its dominant directions. Which of these
-helps depends on the update:
+It interpolates between three cases, by the size of the merged update and its cosine with the outer momentum:
 
-    Update               Typical of                 Extrapolated   Dominant directions
-    small                post-training              yes            keep their length
-    large, persistent    high rates, early steps    less           keep their persistent part
-    large, fluctuating   pre-training               yes            are shortened
+    Update               Boost and momentum   Dominant directions
+    small                full                 keep their length
+    large, persistent    less                 keep their persistent part
+    large, fluctuating   full                 are shortened
 
-Over a small update the loss is nearly linear, so any direction that is shortened is lost progress. A large update that
-continues the previous ones is already carried on by the inner momentum, and overshoots if it is extrapolated too. In a
-large update that does not, the dominant directions oscillate and the progress is in the weak ones.
-
-A low-rank adapter, such as LoRA, is never orthogonalized. Each of its two factors learns in proportion to the other,
-so a dominant direction that misses the boost in both falls further behind at every step. Its update also changes the
-layer less than it changes the factors, by about √(rank / width), and counts as that much smaller. It gets less
-momentum, which would overshoot at high rates.
-
-The cases are interpolated. After changing a constant, run benchmarks/quality/quality.py. Stored runs replay only with
-the constants that they were trained with, so new ones need a new name for the rule.
+A model whose matrices are mostly thin counts as an adapter, which is not orthogonalized and gets less momentum.
 """
 
 from __future__ import annotations
@@ -40,7 +29,7 @@ _NUM_SAMPLES = 8192  # estimates the cosine of a dense update to about 0.01, wit
 
 
 class Balance(NamedTuple):
-    """The coefficients of an outer step, each between 0 and 1. The defaults are those of the other merge rules."""
+    """The coefficients of an outer step, each between 0 and 1."""
 
     boost_factor: float = 1.0
     momentum_factor: float = 1.0  # an explicit momentum is left as it is

@@ -4,9 +4,17 @@ From Decoupled DiLoCo (arXiv 2604.21428), with φ(x) = x / ‖x‖ and φ(0) = 0
 
     RDA({Δ_m, w_m}) = (Σ w_m ‖Δ_m‖ / Σ w_m) · φ(Σ w_m φ(Δ_m) / Σ w_m)
 
-RDA is applied to each row of a matrix or embedding, and to a vector as a whole. The paper writes the first factor as a
-mean of vectors, but the mean of the norms is intended. Updates are accumulated in one vector, so memory use does not
-grow with the number of learners. The order of the updates affects only rounding.
+The paper writes the first factor as a mean of vectors, but the mean of the norms is intended. The `rda` rule applies
+this to each row of a matrix, and to a vector as a whole. A row that only one of M learners has changed, such as a rare
+token's, then gets 1 / M of its update, whereas Adam on the combined batch would give it about 1 / √M.
+
+The default rule, `rms`, therefore takes the two factors over the whole fragment, with u_m = φ(Δ_m), and divides the
+length among the rows i by their root mean square:
+
+    D_i = (Σ w_m ‖Δ_m‖ / Σ w_m) · √(Σ w_m ‖u_mi‖² / Σ w_m ‖u_m‖²) · φ(Σ w_m u_mi)
+
+Updates are accumulated in one vector, so memory use does not grow with the number of learners. The order of the updates
+affects only rounding.
 """
 
 from __future__ import annotations
@@ -57,7 +65,8 @@ class MergeAccumulator:
         self.buffer = torch.empty(fragment.num_parameters) if buffer is None else buffer
         self._fragment = fragment
         self._sum = self.buffer[: fragment.num_parameters]
-        self._mean = _Mean(directional=merge != "average")
+        is_rms = merge == "rms" and not any(piece.averaged for piece in fragment.slices)
+        self._mean = _RootMeanSquare() if is_rms else _Mean(directional=merge != "average")
         self._is_per_tensor = merge == "rda-per-tensor"
 
     def add(
@@ -260,6 +269,26 @@ class _Mean:
         """Return the final scale factor for each row of the sum, given the row norms ``lengths``."""
         has_cancelled = lengths * self._units <= _CANCELLED * total_weight
         return np.where(has_cancelled, 0.0, self._norms / lengths)
+
+
+class _RootMeanSquare(_Mean):
+    """Tracks the factors of the `rms` rule, which is RDA of whole updates except for the length of each row."""
+
+    def __init__(self) -> None:
+        super().__init__(directional=True)
+        self._squares: PerRow = np.zeros(1)  # Σ w ‖u_i‖²
+
+    def add(self, norms: PerRow, weight: float, total_weight: float) -> tuple[Operation, PerRow]:
+        squares = np.square(norms)
+        whole = squares.sum(keepdims=True)
+        self._squares = self._squares + squares * (weight / whole[0] if whole[0] else 0.0)
+        operation, factor = super().add(np.sqrt(whole), weight, total_weight)
+        return operation, np.full_like(norms, factor[0])
+
+    @np.errstate(all="ignore")
+    def factors(self, lengths: PerRow, total_weight: float) -> PerRow:
+        shares = np.sqrt(self._squares / self._squares.sum())
+        return super().factors(np.where(shares > 0, lengths / shares, 0.0), total_weight)
 
 
 def _check_weight(weight: float) -> None:

@@ -14,7 +14,7 @@ keeps the dominant directions longer.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -44,13 +44,15 @@ def is_orthogonalized(merge: str, parameter_names: Iterable[str], outer_boost: f
     """
     if merge == "auto":
         return outer_boost > 0 or not is_classifier(parameter_names)
-    return merge in ("balanced", "orthogonal")
+    return merge in ("rms", "balanced", "orthogonal")
 
 
-def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0) -> None:
+def orthogonalize_(
+    step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0, skipped: Container[str] | None = None
+) -> None:
     """Orthogonalize the matrices of a fragment's merged pseudogradient in place.
 
-    Embeddings, vectors and scalars are left unchanged. Convolution kernels are flattened to one row per output channel,
+    Vectors and scalars are left unchanged. Convolution kernels are flattened to one row per output channel,
     and stacked expert weights are processed per expert. The result does not depend on the number of threads.
 
     Args:
@@ -58,9 +60,10 @@ def orthogonalize_(step: Tensor, fragment: Fragment, wire_format: str, min_gain:
         fragment: The fragment that defines the tensor shapes.
         wire_format: The format in which the updates were sent, which determines the noise floor.
         min_gain: No singular value is multiplied by less than this.
+        skipped: The names of the matrices to leave unchanged. By default, those that are named like embeddings.
     """
     with single_thread():
-        for group in _groups(batches(step, fragment)):
+        for group in _groups(batches(step, fragment, skipped=skipped)):
             equalize_(group, wire_format, min_gain)
 
 
@@ -77,10 +80,17 @@ def _groups(all_batches: Iterable[Tensor]) -> Iterator[list[Tensor]]:
         yield group
 
 
-def batches(step: Tensor, fragment: Fragment, num_values: int = _BATCH_VALUES, min_blocks: int = 1) -> Iterator[Tensor]:
+def batches(
+    step: Tensor,
+    fragment: Fragment,
+    num_values: int = _BATCH_VALUES,
+    min_blocks: int = 1,
+    skipped: Container[str] | None = None,
+) -> Iterator[Tensor]:
     """Split each matrix into blocks and yield views of shape (blocks, rows, columns), skipping one-row blocks."""
     for part in fragment.slices:
-        if part.is_embedding:
+        is_skipped = part.is_embedding if skipped is None else part.name in skipped
+        if is_skipped:
             continue
         for matrix in _matrices(step[part.offset : part.offset + part.num_parameters].view(part.shape)):
             wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix

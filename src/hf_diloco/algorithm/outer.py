@@ -13,10 +13,11 @@ working learners M, and is zero for a single learner:
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
 `outer_boost` multiplies lr by 1 + boost (1 - 1 / √M), and each step is also multiplied by a `scale` from shares.py.
-With the `balanced` or `orthogonal` merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py). `balanced`
-adapts that, the boost and the default momentum to each update (see balance.py).
+With the default merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), but no direction of the step is
+shorter than it was in Δ. Adapters are the exception (see adapter_step.py).
 
-Runs of releases up to 0.5 have the rule `auto`, which is `orthogonal` with a factor of 1 + boost for a classifier.
+The rules of earlier releases leave embeddings out. `orthogonal` also shortens the dominant directions, `balanced`
+adapts to each update (see balance.py), and `auto` is `orthogonal` with a factor of 1 + boost for a classifier.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hf_diloco.algorithm.adapter_step import AdapterStep
 from hf_diloco.algorithm.balance import Balance, measure_balance, relative_rank
 from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.merge import squared_norm
@@ -49,6 +51,7 @@ class OuterStep(NamedTuple):
     keeps_length: bool  # lr is still to be multiplied by `length_ratio`
     orthogonalizes: bool
     min_gain: float = 0.0  # of the orthogonalization
+    skipped: frozenset[str] | None = None  # by the orthogonalization
 
 
 class OuterOptimizer:
@@ -81,8 +84,8 @@ class OuterOptimizer:
         self.upload_format = "fp32"  # of the next step's updates; their rounding noise is not amplified
         self._boost = 0.0
         self._boosts_fully = False
-        self._is_balanced = False
-        self._relative_rank = 1.0
+        self._skipped: frozenset[str] | None = None
+        self._balance: Callable[[Tensor, Tensor, Tensor | None, int], Balance] = lambda *_: Balance()  # of Δ, Θ, b, M
 
     @classmethod
     def for_fragment(
@@ -96,11 +99,19 @@ class OuterOptimizer:
         optimizer.upload_format = config.wire_format
         optimizer._boost = config.outer_boost
         optimizer._boosts_fully = config.merge == "auto" and is_classifier(layout.shapes)
-        optimizer._is_balanced = config.merge == "balanced"
-        if optimizer._is_balanced:
-            optimizer._relative_rank = relative_rank(layout.shapes.values())
-        if optimizer._relative_rank == 1 and is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
+        if is_orthogonalized(config.merge, layout.shapes, config.outer_boost):
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment)
+        if config.merge == "rms":
+            optimizer._skipped = layout.adapters
+            optimizer._balance = lambda *_: Balance(kept_length=1.0)
+            if layout.adapters.intersection(fragment.names):
+                adapter = AdapterStep(fragment, layout)
+                optimizer._balance = lambda delta, value, _, num_learners: adapter.balance(delta, value, num_learners)
+        elif config.merge == "balanced":
+            rank = relative_rank(layout.shapes.values())
+            optimizer._balance = lambda delta, value, momentum, _: measure_balance(delta, value, momentum, rank)
+            if rank < 1:
+                optimizer._orthogonalize = None
         return optimizer
 
     def step(self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1) -> None:
@@ -122,7 +133,9 @@ class OuterOptimizer:
             step = self.begin_step(name, num_learners, scale, pseudogradients[name])
             pseudogradient = pseudogradients[name]
             if self._orthogonalize and step.orthogonalizes:
-                self._orthogonalize(pseudogradient, wire_format=self.upload_format, min_gain=step.min_gain)
+                self._orthogonalize(
+                    pseudogradient, wire_format=self.upload_format, min_gain=step.min_gain, skipped=step.skipped
+                )
             if step.buffer is None:
                 for moving, delta in _slabs(step.value, pseudogradient):
                     yield moving.sub_(delta, alpha=step.lr)
@@ -141,12 +154,12 @@ class OuterOptimizer:
     def begin_step(self, name: str, num_learners: int, scale: float = 1.0, delta: Tensor | None = None) -> OuterStep:
         """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step.
 
-        The `balanced` rule adapts them to the merged pseudogradient ``delta``.
+        The merge rule may adapt them to the merged pseudogradient ``delta``.
         """
         value = self._values[name]
         balance = Balance()
-        if self._is_balanced and num_learners > 1 and delta is not None:
-            balance = measure_balance(delta, value, self._buffers.get(name), self._relative_rank)
+        if num_learners > 1 and delta is not None:
+            balance = self._balance(delta, value, self._buffers.get(name), num_learners)
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
         boost = 1 + self._boost * boost_share * balance.boost_factor
@@ -164,6 +177,7 @@ class OuterOptimizer:
             keeps_length=self._momentum is None,
             orthogonalizes=self._orthogonalize is not None and num_learners > 1,
             min_gain=balance.kept_length / boost,
+            skipped=self._skipped,
         )
 
     def state_dict(self) -> dict[str, Tensor]:

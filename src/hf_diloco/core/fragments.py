@@ -19,7 +19,7 @@ from hf_diloco.errors import ConfigError, NoTrainableParametersError, Setting
 
 Shape = tuple[int, ...]
 
-# The syncer knows only names and shapes. These are the module names that Transformers and PEFT use.
+# The module names that Transformers and PEFT use. The default merge rule does not depend on them.
 _EMBEDDING = re.compile(r"(^|\.)(\w*(embed\w*|_emb)|emb|wte|wpe|shared|lm_head)(\.modules_to_save\.\w+)?(\.weight)?$")
 
 
@@ -67,10 +67,16 @@ class FragmentLayout:
     fragments: tuple[Fragment, ...]
     shapes: Mapping[str, Shape]  # of the whole tensors, by name
     averaged: frozenset[str] = frozenset()
+    adapters: frozenset[str] = frozenset()  # the tensors that the first learner declared as parts of an adapter
 
     @classmethod
     def build(
-        cls, shapes: Mapping[str, Sequence[int]], num_fragments: int, averaged: Collection[str] = ()
+        cls,
+        shapes: Mapping[str, Sequence[int]],
+        num_fragments: int,
+        averaged: Collection[str] = (),
+        *,
+        adapters: Collection[str] = (),
     ) -> FragmentLayout:
         """Split tensors into ``num_fragments`` fragments of similar size, independently of the order of ``shapes``.
 
@@ -83,6 +89,7 @@ class FragmentLayout:
             num_fragments: P in the paper. At most :func:`most_fragments`.
             averaged: Names of tensors to merge by plain average instead of RDA. Runs pass none; the argument is kept
                 for compatibility.
+            adapters: Names of the tensors of an adapter. They do not affect the split or the fingerprint.
 
         Raises:
             ConfigError: ``num_fragments`` is out of range, a shape is negative, or ``averaged`` has an unknown name.
@@ -94,7 +101,7 @@ class FragmentLayout:
             raise ConfigError(f"averaged names {unknown[0]!r}, which is not a trainable tensor.")
         bins = _split(whole, num_fragments)
         fragments = tuple(_fragment(index, pieces, whole, averaged) for index, pieces in enumerate(bins))
-        return cls(fragments=fragments, shapes=whole, averaged=frozenset(averaged))
+        return cls(fragments=fragments, shapes=whole, averaged=frozenset(averaged), adapters=frozenset(adapters))
 
     @property
     def num_fragments(self) -> int:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -198,7 +198,7 @@ class FusedArithmetic(Arithmetic):
         delta = _Operand(merged, size)
         step = outer.begin_step("value", num_learners, scale, merged)
         if step.orthogonalizes:
-            self.orthogonalize_(merged, fragment, outer.upload_format, step.min_gain)
+            self.orthogonalize_(merged, fragment, outer.upload_format, step.min_gain, step.skipped)
         buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)
         lr = float(step.lr)
         momentum = float(step.momentum)
@@ -222,11 +222,18 @@ class FusedArithmetic(Arithmetic):
         operands = [delta, buffer, *written, _Operand(difference, size, wire_format, is_written=True)]
         return difference, _digest(published, self._map(publish, size, operands))
 
-    def orthogonalize_(self, step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0) -> None:
+    def orthogonalize_(
+        self,
+        step: Tensor,
+        fragment: Fragment,
+        wire_format: str,
+        min_gain: float = 0.0,
+        skipped: Container[str] | None = None,
+    ) -> None:
         """Orthogonalize in place, like :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`."""
         assert step.is_contiguous()
         assert step.dtype == torch.float32
-        batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS)]
+        batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS, skipped)]
         with orthogonalize.single_thread():
             for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format, min_gain=min_gain), batches):
                 pass

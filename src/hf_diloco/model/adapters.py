@@ -62,6 +62,18 @@ def injected_adapter(model: Any) -> str | None:
 submodule_adapter_names = adapter_file_names  # the name in earlier releases
 
 
+def adapter_parameter_names(model: nn.Module) -> list[str]:
+    """Return the names of the trainable parameters that PEFT has added to layers, anywhere in the model.
+
+    Modules that are trained in full beside an adapter, such as a head or the embeddings, are not included.
+    """
+    tuners = sys.modules.get("peft.tuners.tuners_utils")
+    layers: list[Any] = [module for module in model.modules() if tuners and isinstance(module, tuners.BaseTunerLayer)]
+    inside = {id(tensor) for layer in layers for tensor in layer.parameters()}
+    added = inside - {id(tensor) for layer in layers for tensor in layer.get_base_layer().parameters()}
+    return [name for name, tensor in model.named_parameters() if tensor.requires_grad and id(tensor) in added]
+
+
 def head_names(model: Any) -> list[str]:
     """Return the names of a PEFT model's frozen parameters that ``from_pretrained`` may have randomly initialized.
 

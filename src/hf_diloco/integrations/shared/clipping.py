@@ -1,4 +1,4 @@
-"""Applies algorithm/clipping.py wherever Trainer or a training loop calls ``accelerator.clip_grad_norm_``."""
+"""Applies algorithm/clipping.py to the gradients of Trainer and of training loops."""
 
 from __future__ import annotations
 
@@ -10,17 +10,19 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
+from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from hf_diloco.algorithm.clipping import CombinedClipping
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.learner.rank import Rank
 from hf_diloco.learner.weight_decay import normalizes_gradients
+from hf_diloco.protocol.schedule import Schedule
 
 
 class GradientClipping:
-    """Corrects the gradients after the script has clipped them. The norm that the script sees is unchanged.
+    """Corrects the gradients after ``accelerator.clip_grad_norm_``. The norm that the script sees is unchanged.
 
-    This lengthens most gradients, so it is limited to optimizers whose step does not grow with them. DeepSpeed clips
+    This lengthens some gradients, so it is limited to optimizers whose step does not grow with them. DeepSpeed clips
     inside its own step, and leaves no gradients to correct.
 
     Args:
@@ -44,19 +46,74 @@ class GradientClipping:
     def _clip(
         self, clip: Callable[..., Any], parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2
     ) -> Any:
-        num_learners = self._learner.schedule.num_clipped_together
-        if num_learners == 1 or norm_type != 2 or not 0 < max_norm < math.inf:
+        schedule = self._learner.schedule
+        if norm_type != 2 or not _is_corrected(schedule, max_norm):
             return clip(parameters, max_norm, norm_type)
         weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         norm = clip(weights, max_norm, norm_type)
         if isinstance(norm, Tensor) and weights:
-            whole = norm.full_tensor() if isinstance(norm, DTensor) else norm
-            _scale_gradients(weights, self._parts[id(weights[0])].correction(whole, max_norm, num_learners))
+            _correct(weights, self._parts[id(weights[0])], _whole(norm), max_norm, schedule)
         return norm
 
 
+class TrainerClipping:
+    """Clips in Trainer's ``on_pre_optimizer_step``, because with tensor parallelism it bypasses the accelerator.
+
+    That event follows Trainer's own clipping, and does not pass the norm. ``max_grad_norm`` is therefore infinite
+    between the last backward pass and the event, so that Trainer only unscales the gradients and logs their norm.
+    """
+
+    def __init__(self, trainer: Any, learner: Rank, hooks: Hooks) -> None:
+        self._args = trainer.args
+        self._gradient_state = trainer.accelerator.gradient_state
+        self._learner = learner
+        self._combined = CombinedClipping()
+        self._max_norm: float | None = None  # the script's, while it is replaced
+        if normalizes_gradients(trainer.optimizer) and not trainer.is_deepspeed_enabled:
+            hooks.override(trainer, "training_step", self._training_step)
+            hooks.callback(self._restore_limit)
+
+    def clip(self, parameters: Iterable[Tensor]) -> None:
+        """Clip the gradients, unless Trainer has done so."""
+        max_norm = self._max_norm
+        self._restore_limit()
+        if max_norm is None or not (weights := [weight for weight in parameters if weight.grad is not None]):
+            return
+        by_mesh = defaultdict(list)  # no operation can span several device meshes
+        for weight in weights:
+            by_mesh[getattr(weight.grad, "device_mesh", None)].append(weight)
+        norm = torch.stack([_gradient_norm(group) for group in by_mesh.values()]).norm()
+        for group in by_mesh.values():
+            clip_grads_with_norm_(group, max_norm, norm)
+        _correct(weights, self._combined, norm, max_norm, self._learner.schedule)
+
+    def _training_step(self, training_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        loss = training_step(*args, **kwargs)
+        limit = self._args.max_grad_norm or 0.0
+        if self._gradient_state.sync_gradients and _is_corrected(self._learner.schedule, limit):
+            self._max_norm, self._args.max_grad_norm = limit, math.inf
+        return loss
+
+    def _restore_limit(self) -> None:
+        if self._max_norm is not None:
+            self._args.max_grad_norm, self._max_norm = self._max_norm, None
+
+
+def _is_corrected(schedule: Schedule, max_norm: float) -> bool:
+    return schedule.num_clipped_together > 1 and 0 < max_norm < math.inf
+
+
+def _gradient_norm(weights: list[Tensor]) -> Tensor:
+    return _whole(get_total_norm([weight.grad for weight in weights if weight.grad is not None]))
+
+
+def _whole(norm: Tensor) -> Tensor:
+    return norm.full_tensor() if isinstance(norm, DTensor) else norm
+
+
 @torch.no_grad()
-def _scale_gradients(weights: list[Tensor], factor: Tensor) -> None:
+def _correct(weights: list[Tensor], history: CombinedClipping, norm: Tensor, limit: float, schedule: Schedule) -> None:
+    factor = history.correction(norm, limit, schedule.num_clipped_together, keeps_norm=schedule.keeps_gradient_norm > 0)
     for weight in weights:
         gradient = weight.grad.to_local() if isinstance(weight.grad, DTensor) else weight.grad
         if gradient is not None:

@@ -1,0 +1,101 @@
+"""Tests for the default merge rule, in the reference implementation and in the kernels."""
+
+import peft
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import normalize
+
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.kernels.fused import FusedArithmetic
+from hf_diloco.kernels.pool import Pool
+from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.storage.run_spec import RunSpec
+
+pytestmark = pytest.mark.fast
+
+SINGULAR_VALUES = torch.tensor([10.0] + [1.0] * 31)
+ORTHOGONALIZED = SINGULAR_VALUES.clamp(min=1.5 * SINGULAR_VALUES.square().mean().sqrt())  # with four learners
+
+
+@pytest.fixture(params=[Arithmetic(), FusedArithmetic(Pool(1))], ids=lambda one: one.name)
+def arithmetic(request):
+    return request.param
+
+
+def merged(arithmetic, updates, weights=(1, 1, 1, 1)):
+    (fragment,) = FragmentLayout.build({"matrix": updates[0].shape}, 1).fragments
+    accumulator = arithmetic.new_accumulator(fragment, "rms", None)
+    for update, weight in zip(updates, weights, strict=True):
+        accumulator.add(update, float(weight))
+    return accumulator.result().view_as(updates[0])
+
+
+def outer_step(arithmetic, layout, value, update, num_learners=4):
+    (fragment,) = layout.fragments
+    moved = value.clone()
+    optimizer = OuterOptimizer.for_fragment(moved, fragment, layout, SyncerConfig())
+    arithmetic.step_and_publish(fragment, optimizer, update.clone(), num_learners, value.clone(), "bf16")
+    return value - moved
+
+
+@pytest.mark.parametrize("lengths", [(1, 2, 3, 1000), (0, 1, 0, 2), (0, 0, 0, 0)])
+def test_merge_follows_its_equation(arithmetic, lengths):
+    lengths, shares = torch.tensor(lengths).view(4, 1, 1), torch.tensor([0.1, 0.2, 0.3, 0.4]).view(4, 1, 1)
+    units = normalize(lengths * torch.randn(4, 5, 7, generator=torch.Generator().manual_seed(0)), dim=(1, 2))
+    rows = normalize((shares * units.square()).sum((0, 2)).sqrt(), dim=0)
+    expected = (shares * lengths).sum() * rows[:, None] * normalize((shares * units).sum(0))
+    torch.testing.assert_close(merged(arithmetic, lengths * units, 50 * shares), expected, rtol=1e-4, atol=1e-5)
+
+
+def test_row_that_one_of_four_learners_changed_keeps_half_of_its_update(arithmetic):
+    rare, common, cancelled = torch.eye(4), torch.ones(4, 1), torch.tensor([[1.0], [-1], [1], [-1]])
+    updates = torch.cat([rare, common, cancelled, torch.zeros(4, 1)], dim=1)[:, :, None]
+    assert merged(arithmetic, updates).flatten().tolist() == pytest.approx([0.5] * 4 + [1, 0, 0])
+
+
+@pytest.mark.parametrize("name", ["layer.weight", "embed_tokens.weight", "classifier.weight"])
+@pytest.mark.parametrize(("num_learners", "expected"), [(1, SINGULAR_VALUES), (4, ORTHOGONALIZED)])
+def test_weak_directions_of_a_thin_matrix_are_lengthened(arithmetic, name, num_learners, expected):
+    layout, directions = FragmentLayout.build({name: (512, 32)}, 1), torch.eye(512, 32)
+    update = (directions * SINGULAR_VALUES).flatten()
+    step = outer_step(arithmetic, layout, torch.ones_like(update), update, num_learners)
+    torch.testing.assert_close(step.view(512, 32), directions * expected)
+
+
+@pytest.mark.parametrize(("size", "boost"), [(0.019, 2**0.5), (0.04, (1 + 2**0.5) / 2), (0.061, 1.0)])
+def test_boost_of_an_adapter_fades_with_its_own_size(arithmetic, size, boost):
+    layout = FragmentLayout.build({"factor": (32, 128), "head": (32, 128)}, 1, adapters=["factor"])
+    update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
+    value = torch.cat([update / size, torch.zeros_like(update)])
+    factor, head = outer_step(arithmetic, layout, value, update.repeat(2)).view(2, 32, 128)
+    torch.testing.assert_close(factor.diag(), boost * SINGULAR_VALUES, rtol=1e-4, atol=0)
+    assert head.diag()[:2].tolist() == pytest.approx([10, boost / 1.5 * float(ORTHOGONALIZED[1])], rel=1e-4)
+
+
+@pytest.mark.parametrize("rank", [1, 16])
+def test_declared_adapter_is_stored_with_the_run(rank):
+    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 1))
+    assert ModelParameters(model).adapters == ()
+    config = peft.LoraConfig(r=rank, target_modules=["0"], modules_to_save=["1"], bias="lora_only")
+    parameters = ModelParameters(peft.get_peft_model(model, config))
+    hello = Hello(
+        incarnation="0",
+        host="",
+        shapes=tuple(parameters.shapes.items()),
+        adapters=parameters.adapters,
+        constants_digest="",
+        total_steps=1,
+        num_shards=None,
+        library_version="",
+        global_step=0,
+        held=(),
+    )
+    spec = RunSpec.from_first(SyncerConfig(), 0, hello)
+    factors = {f"base_model.model.0.lora_{side}.default.weight" for side in "AB"}
+    assert spec.layout.adapters == RunSpec.from_dict(spec.to_dict()).layout.adapters == factors
+    assert set(spec.layout_event().adapters) == factors
