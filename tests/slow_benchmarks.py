@@ -87,6 +87,13 @@ def test_trl_trainers_benchmark_runs(tmp_path):
     assert min(figures(output, "sft: learners #, plain #")) > 0.1
 
 
+def test_hub_models_benchmark_runs(tmp_path, hub_environment):
+    command = "hub_models.py --only lora --steps 4"
+    output = run_benchmark(command, tmp_path, environment=hub_environment, may_miss_target=True)
+    initial, final = figures(output, "lora: from # to #,")
+    assert final < initial
+
+
 def test_nanogpt_benchmark_runs(tmp_path):
     (tmp_path / "text").write_text("abcdefgh" * 200)
     assert figures(run_benchmark("nanogpt.py text --max-steps 30", tmp_path), "validation loss: #")[0] < 2

@@ -67,7 +67,6 @@ def train(task_name: str, links: Sequence[int], download_factor: float, seed: in
     config = SyncerConfig(
         total_steps=task.num_steps, expected_learners=len(links), num_fragments=NUM_FRAGMENTS, **settings
     )
-    task = task.for_learners(config)
     learners = [
         Learner(task, batches(task, seed, [shard], len(links)), seed=seed, lr=LEARNING_RATE, muon=task.muon)
         for shard in range(len(links))

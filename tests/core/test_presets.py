@@ -20,15 +20,15 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize(
     ("given", "rule"),
     [
-        ({}, "balanced"),
+        ({}, "rms"),
         ({"merge": "rda"}, "rda"),
         ({"outer_lr": 1.0}, "rda"),
         ({"outer_momentum": 0.0}, "rda"),
         ({"outer_lr": 0.5, "merge": "orthogonal"}, "orthogonal"),
-        ({"preset": "low-bandwidth"}, "balanced"),
+        ({"preset": "low-bandwidth"}, "rms"),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, "rda"),
-        ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "balanced"),
-        ({"preset": "low-bandwidth", "wire_format": "bf16", "outer_boost": 0}, "balanced"),
+        ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "rms"),
+        ({"preset": "low-bandwidth", "wire_format": "bf16", "outer_boost": 0}, "rms"),
         ({"preset": "paper", "outer_lr": 0.5}, "rda-per-tensor"),
     ],
 )

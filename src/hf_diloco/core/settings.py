@@ -73,7 +73,7 @@ ADAPTIVE = (
 OUTER_SETTINGS = ("outer_lr", "outer_momentum", "outer_optimizer")
 # An outer optimizer that the user configures runs as specified, without the additions of the default.
 IMPLIED_BY_OUTER_SETTINGS = {"merge": "rda", "outer_boost": 0.0, "weight_decay_exponent": 0.0}
-MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced")
+MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced", "rms")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
     # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
@@ -146,10 +146,11 @@ class SyncerConfig:
         "longer often misses merges. Default: the limit follows the measured step and transfer times.",
     )
     merge: str = _setting(
-        _DefaultText("balanced"),
-        "Merge rule: rda (radial-directional average of each row), orthogonal (rda, then orthogonalized), "
-        "balanced (orthogonal, adapted to the size and persistence of each update), rda-per-tensor (as in the paper), "
-        "average, or your own as module:function. Only balanced also clips gradients as for the combined batch. "
+        _DefaultText("rms"),
+        "Merge rule: rms (each row keeps the root mean square of its lengths, and weak directions are lengthened), "
+        "rda (radial-directional average of each row), rda-per-tensor (as in the paper), average, or your own as "
+        "module:function. balanced and orthogonal are the defaults of earlier releases. Only rms and balanced also "
+        "clip gradients as for the combined batch. "
         "If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = _setting(
@@ -165,13 +166,12 @@ class SyncerConfig:
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
-        "changes the direction of the outer step but not its length. The balanced merge rule lowers the default "
-        "for adapters, and for large updates that continue the earlier ones.",
+        "changes the direction of the outer step but not its length. The default is lower for adapters.",
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
-        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The balanced merge "
-        "rule lowers it for large updates. If outer_lr or outer_momentum is given, the default is 0.",
+        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). It is lower for large "
+        "updates of adapters. If outer_lr or outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"),
@@ -458,8 +458,8 @@ def has_legacy_decay(config: SyncerConfig) -> bool:
 
 
 def num_clipped_together(config: SyncerConfig, num_learners: int) -> int:
-    """Return the M of algorithm/clipping.py. With any merge rule but the default, each learner clips by itself."""
-    return num_learners if config.merge == "balanced" else 1
+    """Return the M of algorithm/clipping.py. With most merge rules, each learner clips by itself."""
+    return num_learners if config.merge in ("rms", "balanced") else 1
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:

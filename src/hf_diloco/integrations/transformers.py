@@ -112,6 +112,13 @@ class DiLoCoCallback(TrainerCallback):
             else:
                 self._foreign.begin(args, state, kwargs, self._make_link)
 
+    def on_pre_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Clip the gradients as for the combined batch of all learners."""
+        if (adapter := self._adapter(state)) and adapter.clipping:
+            adapter.clipping.clip(kwargs["model"].parameters())
+
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Send local updates to the syncer and apply any global updates that have arrived."""
         was_skipped = getattr(kwargs.get("optimizer"), "step_was_skipped", False)

@@ -114,6 +114,7 @@ class Leader(Rank):
             incarnation=self._incarnation,
             host=f"{socket.gethostname()}, pid {os.getpid()}",
             shapes=tuple(parameters.shapes.items()),
+            adapters=parameters.adapters,
             constants_digest=self._constants_digest,
             earlier_digest=self._parameters.earlier_digest,
             total_steps=total_steps,

@@ -21,7 +21,7 @@ from hf_diloco.core.device_copies import has_streams, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
-from hf_diloco.model.adapters import adapter_file_names, head_names, inactive_adapter_names
+from hf_diloco.model.adapters import adapter_file_names, adapter_parameter_names, head_names, inactive_adapter_names
 from hf_diloco.model.copies import CopiedTensor, Copies
 from hf_diloco.model.digests import hash_tensor
 from hf_diloco.model.gathering import Gathering
@@ -75,6 +75,7 @@ class ModelParameters:
                 f"{type(self._model).__name__} has nothing to train: none of its {len(parameters)} parameters has "
                 "requires_grad=True. Unfreeze some of them, or attach an adapter, before training starts."
             )
+        self.adapters = tuple(map(_canonical, adapter_parameter_names(self._model)))  # for the merge rule
         self.adapter_names = self._adapter_names()  # PEFT only: saved name -> canonical name
         self._head_names = [_canonical(name) for name in head_names(self._model)] if self.adapter_names else []
         # Only one of the two kinds is shared, because `earlier_digest` can match only one earlier release.

@@ -105,6 +105,7 @@ class Hello:
     incarnation: str  # This identifies the learner process and its run, and stays the same after reconnecting.
     host: str  # Log messages show this hostname and pid.
     shapes: tuple[tuple[str, tuple[int, ...]], ...]  # Each trainable tensor has a canonical name and a shape.
+    adapters: tuple[str, ...] = ()  # These tensors belong to an adapter, such as LoRA.
     constants_digest: str  # This is a hash of the frozen parameters and persistent buffers.
     earlier_digest: str = ""  # An earlier release computed this hash instead, if it is not empty.
     total_steps: int | None  # The script asks for this many steps. With `None`, it accepts the syncer's value.

@@ -215,7 +215,7 @@ class Recording:
         if event.shapes is None:
             self.is_simulated = True
             return
-        self.layout = FragmentLayout.build(event.shapes, event.num_fragments)
+        self.layout = FragmentLayout.build(event.shapes, event.num_fragments, adapters=event.adapters)
         if self.layout.fingerprint != event.fingerprint:
             raise DiLoCoError(f"Line {number} of the tape was modified: its shapes do not match its fingerprint.")
 

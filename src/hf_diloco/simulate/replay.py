@@ -171,7 +171,7 @@ class Replay:
 
     def _welcome(self, learner: _Learner, hello: ms.Hello) -> None:
         if self._recording.layout is None:
-            self._recording.layout = layout_of(self._recording.config, dict(hello.shapes))
+            self._recording.layout = layout_of(self._recording.config, dict(hello.shapes), hello.adapters)
         layout = self._recording.layout
         learner_id = learner.learner_id
         difference = first_difference(layout.shapes, dict(hello.shapes))

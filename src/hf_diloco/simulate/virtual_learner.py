@@ -36,9 +36,10 @@ _PREEMPTED = "preempted"
 class Model(Protocol):
     """Interface for a simulated learner's model. Fragments are flat fp32 vectors.
 
-    Three attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
+    Some attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
     set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
-    ``positions`` to the list of the step's examples, if the run distributes data.
+    ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names the tensors of an
+    adapter.
     """
 
     shapes: dict[str, tuple[int, ...]]  # of the trainable tensors

@@ -226,6 +226,7 @@ def _hello(config: SyncerConfig, models: Sequence[Model], data: DataSpec | None)
         incarnation="0",
         host="",
         shapes=tuple(models[0].shapes.items()),
+        adapters=tuple(getattr(models[0], "adapters", ())),
         held=(),
         constants_digest="",
         library_version=hf_diloco.__version__,

@@ -49,6 +49,7 @@ class Layout(Event, kw_only=True, tag="layout"):
     num_shards: int | None = None
     num_parameters: int = 0
     shapes: dict[str, tuple[int, ...]] | UnsetType | None = UNSET  # None: simulated; unset: not recorded
+    adapters: tuple[str, ...] = ()
 
 
 class Values(Event, kw_only=True, tag="values"):

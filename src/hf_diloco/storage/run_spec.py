@@ -55,7 +55,7 @@ class RunSpec:
                 "loop, max_steps in TrainingArguments, or --total-steps for `hf-diloco launch` or `hf-diloco "
                 "syncer`."
             )
-        layout = layout_of(config, dict(hello.shapes))
+        layout = layout_of(config, dict(hello.shapes), hello.adapters)
         resolved = dataclasses.replace(
             config,
             num_fragments=layout.num_fragments,
@@ -80,7 +80,7 @@ class RunSpec:
         config = config_from_stored(values["config"])
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
-        layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments)
+        layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments, adapters=hello.adapters)
         optional = {name: values[name] for name in ("training_key", "estimated_steps", "decay_share") if name in values}
         return cls(config, layout, hello, int(values["learner_id"]), **optional)
 
@@ -145,6 +145,7 @@ class RunSpec:
             num_shards=self.config.num_shards,
             num_parameters=self.layout.num_parameters,
             shapes=None if is_simulated else dict(self.layout.shapes),
+            adapters=self.hello.adapters,
         )
 
     def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
@@ -186,7 +187,9 @@ class RunSpec:
         return True
 
 
-def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> FragmentLayout:
+def layout_of(
+    config: SyncerConfig, shapes: Mapping[str, Sequence[int]], adapters: Sequence[str] = ()
+) -> FragmentLayout:
     """Split a model into fragments. The default fragment count is adjusted for small and very large models.
 
     Raises ``ConfigError`` if an explicit ``num_fragments`` is too large.
@@ -198,4 +201,4 @@ def layout_of(config: SyncerConfig, shapes: Mapping[str, Sequence[int]]) -> Frag
             num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
         num_needed = max(config.syncer_shards, min_num_fragments(shapes.values()))
         num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
-    return FragmentLayout.build(shapes, num_fragments)
+    return FragmentLayout.build(shapes, num_fragments, adapters=adapters)

@@ -18,6 +18,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
+from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
@@ -78,6 +79,7 @@ class TrainerAdapter:
         self._data: TrainerData | None = None
         self._epochs: RunEpochs | None = None
         self._unused_pass: UnusedPass | None = None
+        self.clipping: TrainerClipping | None = None
         self._loss: RecentLoss  # during train()
         self._hooks = Hooks()  # likewise
         self._has_warned_of_schedule = False
@@ -158,6 +160,7 @@ class TrainerAdapter:
             self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         else:
             end_epochs_together(trainer, dataloader, member, self._hooks)
+        self.clipping = TrainerClipping(trainer, member.learner, self._hooks)  # last, so that it sees empty batches
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key)

@@ -102,6 +102,7 @@ class Schedules:
             rate_factor=adaptation.rate_factor * config.lr_scale,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),
+            keeps_gradient_norm=float(config.merge == "rms" and num_learners > 1),
         )
 
     def _awaits_reports(self, now: float) -> bool:
