@@ -108,6 +108,7 @@ def test_learner_that_has_missed_a_stop_does_not_end_the_resumed_run(world):
     world.restart_syncer()
     world.start(laptop.finish)
     wait_until(lambda: laptop.global_step < STEPS, "its clock to be set back")
+    wait_until(lambda: len(world.tape("round")) == 2, "the merges of its steps")
     resumed = join(world, models[0])
     assert resumed.global_step < 4
     train(resumed, models[0])

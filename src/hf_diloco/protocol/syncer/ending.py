@@ -9,7 +9,16 @@ from enum import Enum, auto
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, RELEASED, STARTED, Connection, Event, Instruction
+from hf_diloco.protocol.syncer.member_states import (
+    FINISHED,
+    LINKED,
+    RELEASED,
+    STARTED,
+    Activity,
+    Connection,
+    Event,
+    Instruction,
+)
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member, Members
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 
@@ -92,10 +101,14 @@ class Ending:
         are_last = all(member.activity in FINISHED or not member.can_help for member in self._members.present)
         needed = 1 - LENGTH_TOLERANCE if are_last else 1
         for member in finished:
-            if self._completion is None or self._completion(member, now) >= needed:
+            share = self._completion(member, now) if self._completion else 1
+            if share >= needed:
                 self._finish_at = now + self._finish_wait_seconds()
-            else:
+            elif member.activity is Activity.FINISHED:
                 member.transition(Event.FALLS_SHORT)
+                if share < 1 - LENGTH_TOLERANCE:  # its last steps would age, or wait for a clock that stands still
+                    member.to_merge = set(range(len(member.fragments)))
+                    member.leaving_at = now
 
     def _finish_wait_seconds(self) -> float:
         seconds = self._config.finish_wait_seconds

@@ -100,5 +100,5 @@ ACTIVITY_TRANSITIONS: Transitions[Event, Activity] = {
         Activity.OUT_OF_DATA: Activity.FINISHED_EARLY,
         **ignored_in(*FINISHED),
     },
-    Event.FALLS_SHORT: dict.fromkeys(FINISHED, Activity.FINISHED_EARLY),
+    Event.FALLS_SHORT: {Activity.FINISHED: Activity.FINISHED_EARLY},
 }
