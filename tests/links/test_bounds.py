@@ -163,7 +163,7 @@ def test_downloads_above_the_memory_limit_complete(monkeypatch: pytest.MonkeyPat
 
     def download() -> None:
         with contextlib.suppress(TypeError):  # None ends the loop
-            link._download(None)
+            link._download()
 
     thread = threading.Thread(target=download, daemon=True)
     thread.start()
