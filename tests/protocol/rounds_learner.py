@@ -204,7 +204,8 @@ class Learner:
             progress.begin(self.world.now)
             self.schedule_step()
         elif self.activity == "finish" and progress.stage is not Stage.RELEASED:
-            for report in progress.final_messages():
+            is_flushed = progress.counters.steps == self.steps  # as after `Leader._flush`
+            for report in progress.final_messages() if is_flushed else ():
                 self.send(report, {})
         elif self.activity == "finish" and progress.has_final_values and self._is_idle:
             self.activity, self.released = "nothing", True

@@ -180,7 +180,8 @@ class Oracle:
         gone = {who for who, seen in self.learners.items() if seen.training and not seen.linked and not seen.left}
         away = {who for who in gone if self.now < self.learners[who].absent_since + timeout}
         if round.final:
-            return present | away <= round.answered
+            delivered = {who for who in present if self.rounds.members[who].has_delivered(round.fragment_index)}
+            return (present - delivered) | away <= round.answered
         expected = present & round.asked.keys()
         leaving = {who for who in expected if self.learners[who].is_leaving}
         accepted = dict(self.participants.get(round_id, ()))

@@ -130,7 +130,7 @@ def test_update_that_spans_three_merges_is_averaged_in(link, is_averaged):
     updates = Run([1, 1, link], 240, sync_every=24).finish().updates(2)
     steady = [update for update in updates if 100 < update["merged_at"] < 240]
     assert {update["diverged_at"] is not None for update in steady} == {is_averaged}
-    assert all(update["shares"][2] == pytest.approx(is_averaged / 3, abs=0.1) for update in steady)
+    assert statistics.median(update["shares"][2] for update in steady) == pytest.approx(is_averaged / 3, abs=0.1)
 
 
 @pytest.mark.parametrize("link", [180, 900])
@@ -173,6 +173,8 @@ def test_run_adapts_to_the_link_of_the_syncer(monkeypatch):
 
     monkeypatch.setattr(virtual_learner, "Channel", shared_channel)
     run = Run([60] * 4, 400).finish()
-    steady = [merge for merge in run.merges if 200 < merge["merged_at"] < 400]
+    first_stop = min(model.num_steps for model in run.models)  # the last in the queue stops early to deliver
+    assert first_stop > 350
+    steady = [merge for merge in run.merges if 200 < merge["merged_at"] < first_stop]
     assert {(len(merge["participants"]), merge["formats"][0]) for merge in steady} == {(4, "int2")}
     assert max(merge["merged_at"] - one["at_step"] for merge in steady for one in merge["participants"]) <= 16

@@ -275,7 +275,7 @@ class Supervisor(abc.ABC):
             self.reporter.message(text, learner.style)
 
     def _announce_exits(self) -> None:
-        """Tell a syncer that has not started training to stop waiting for learners that have exited for good."""
+        """Tell a syncer that has not started yet to stop waiting for learners that have exited permanently."""
         num_exited = sum(learner.exit_code is not None for learner in self.learners)
         if self._num_exited < num_exited < len(self.learners) and not self.notices.merged:
             self._num_exited = num_exited

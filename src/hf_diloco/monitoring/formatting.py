@@ -297,7 +297,7 @@ def note(learner: LearnerStatus) -> str:
         "resets": learner.resets,
     }
     parts = [word(learner.note, 200)] if learner.note else []
-    if learner.needed_bytes_per_second and learner.download_bytes_per_second:
+    if learner.needed_bytes_per_second and learner.download_bytes_per_second and learner.state == "training":
         speedup = learner.needed_bytes_per_second / learner.download_bytes_per_second
         parts.append(f"its link is too slow to help: it must be {speedup:.1f} times as fast")
     return ", ".join(parts + [f"{name} {count(value)}" for name, value in counts.items() if value])

@@ -370,7 +370,7 @@ class RunDirectory:
             return None
 
     def read_possible_learners(self) -> int | None:
-        """Return how many learners can still join before the start, if the launcher has seen some exit for good."""
+        """Return how many learners can still join before the start, if some have exited permanently."""
         try:
             return int(self.possible_learners.read_text(encoding="utf-8"))
         except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""Tests in virtual time that all learners follow the run's progress, whoever is cut off or slow."""
+"""Tests in virtual time that all learners follow the run's progress, even if one is cut off or slow."""
 
 from dataclasses import replace
 from itertools import pairwise

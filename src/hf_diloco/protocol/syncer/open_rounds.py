@@ -353,7 +353,8 @@ class OpenRounds(dict[int, OpenRound]):
             self._pace.quorum_seconds.add(now - round.opened_at)
         if now >= round.quorum_at + round.grace_seconds:
             next_update_at = max(member.answered_at + member.answer_seconds for member in waiting)
-            round.grace_seconds = min(next_update_at - round.quorum_at, self._pace.max_grace_seconds(step_seconds))
+            extended = min(next_update_at - round.quorum_at, self._pace.max_grace_seconds(step_seconds))
+            round.grace_seconds = max(round.grace_seconds, extended)
         return round.quorum_at + round.grace_seconds
 
     def _close(self, round: OpenRound, quorum: int, now: float) -> list[Send | MergeRound | DiscardRound]:

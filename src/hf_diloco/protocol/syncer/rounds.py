@@ -522,9 +522,10 @@ class Rounds:
             self._first_healed_at = now
         if not self.started and self._first_healed_at is not None and healed:
             late = now >= self._first_healed_at + self.config.start_timeout_seconds
-            # Merges that began before a slow link was measured would leave it far behind.
-            num_ready = sum(not member.upload_meter.is_probing for member in healed)
-            self.started = num_ready >= self._num_awaited or late
+            # The first merges should fit the links, but one that is slow to measure must not hold up a fast one.
+            rates = [member.upload_meter.seconds_per_byte for member in healed if not member.upload_meter.is_probing]
+            is_measured = len(rates) >= self._num_awaited or 0.0 in rates
+            self.started = (len(healed) >= self._num_awaited and is_measured) or late
         if self.started and self.phase is RunPhase.TRAINING:
             for member in healed:
                 if member.instruction not in STARTED:

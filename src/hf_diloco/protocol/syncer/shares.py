@@ -64,7 +64,8 @@ class WorkShares:
         num_tokens = sum(update.tokens for update in increments.values())
         num_missed = min(self._tokens_since_merge(self._members[who], one) for who, one in increments.items())
         # Learners that have left or finished lack a rate, but have taken their part of the step already.
-        part_left = min(num_tokens / (num_tokens + num_missed) / share, 1.0)
+        merged_share = num_tokens / (num_tokens + num_missed)
+        part_left = merged_share / max(share, merged_share)
         scale = step_scale(share, self._config.merge) * part_left
         return Shares(len(rates), scale * (1 - diverged_share), diverged_share)
 

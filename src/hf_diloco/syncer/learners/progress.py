@@ -193,7 +193,7 @@ class SharedProgress:
         """Return whether a learner has to stop before the others. In a run by epochs, its leases end instead."""
         if self._run_spec.length.unit is Unit.EPOCHS or not member.can_help or member.activity in FINISHED:
             return False
-        return self._deliveries.steps_left(member, now) <= 0
+        return self._deliveries.steps_left(member, now) < 2  # it completes the step that it has begun
 
     def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
         """Pass a report to the data distribution, which leases no more than the learner can deliver in time."""
