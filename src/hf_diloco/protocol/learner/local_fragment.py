@@ -217,7 +217,24 @@ class LocalFragment:
         """Mark the fragment as diverged if it has been trained for much longer than usual without a global update."""
         if is_connected and self.shipped is not None and not self.interval_steps:
             return  # the first merge is under way, and will show what is usual on this link
+        if not is_connected:  # early in a run, the others merge far more often than every `sync_every` steps
+            sync_every = self.interval_steps
         if self.diverged_at is None and self.version is not None and self._is_long(steps - self.changed_at, sync_every):
+            self.diverged_at = self.version.outer_step
+
+    def check_overtaken(self, steps: int) -> None:
+        """Mark the fragment as diverged if most training in the pending global update took place without this learner.
+
+        This happens only early in a run, when the usual interval is not known yet and all learners learn the same.
+        """
+        assert self.arrival is not None
+        if self.diverged_at is not None or self.version is None or self.arrival.publication.keeps_local is not None:
+            return
+        sent = self.arrival.merged or self.shipped
+        num_sent_steps = sent.update.steps if sent else 0
+        num_run_steps = self.arrival.publication.version.outer_step - self.version.outer_step
+        num_steps_apart = min(num_run_steps, steps - self.accounted_steps) - num_sent_steps
+        if self.cut is None and num_steps_apart > max(self.version.outer_step + num_sent_steps, _MIN_INTERVAL_STEPS):
             self.diverged_at = self.version.outer_step
 
     def _is_long(self, num_steps: int, sync_every: int) -> bool:

@@ -533,6 +533,8 @@ class LearnerState:
         is_stale = fragment.carries_too_much(self.counters.steps, self._interval_steps)
         has_progress = self.has_trained or fragment.diverged_at is not None  # the latter may be from a checkpoint
         keeps = carries and has_progress and not is_stale
+        if keeps:
+            fragment.check_overtaken(self.counters.steps)
         keeps_local = keeps and fragment.keeps_local(self.counters.steps, self._interval_steps)
         fragment.record_arrival(self.counters.steps, keeps_local=keeps_local)
         settled = fragment.take(discards_progress=not keeps)
