@@ -18,13 +18,17 @@ from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import read_events
+from simulation.applicability import Check, applies
 from simulation.disk import ROOT
-from simulation.scenario import BATCH_SIZE, NUM_MARKS, SECOND_CORPUS
-from simulation.scheduler import scheduler
+from simulation.problem import merged_values
+from simulation.scenario import BATCH_SIZE, FRAGMENT_SIZE, NUM_MARKS, SECOND_CORPUS
+from simulation.scheduler import Process, scheduler
 from simulation.world import Run, World
 
-# These undo or reject merges, or can keep a learner away from the final ones. So can a long evaluation.
-_MAY_LOSE_STEPS = ("restore", "cut_power", "fill_disk", "partition", "long_outage", "freeze", "hang", "write_nan")
+_MAY_LOSE_MERGES = ("restore", "cut_power", "fill_disk")
+HARMLESS = {"stop_run", "join", "slow_link", "branch", "deny_deletes", "expire_objects", "add_user_files"}
+_MAX_LAG_SECONDS = 1.0  # between two messages that bring the progress of a run by epochs or tokens
+_MAX_LAG_STEPS = 5
 _MIN_MARK = 1e-5  # far below the weight of any update
 _MAX_RESIDUE = 0.02  # a learner sends its rounding errors later, even those of an update that was lost
 
@@ -34,12 +38,21 @@ def expect(holds: object, problem: str) -> None:
         scheduler.fail(problem)
 
 
+def lag_steps(world: World) -> float:
+    """Return by how many steps a connected learner may be behind the progress of its run."""
+    return _MAX_LAG_STEPS + _MAX_LAG_SECONDS / world.scenario.step_seconds
+
+
 def read_model(directory: Path) -> dict[str, torch.Tensor]:
     return load((directory / "model.safetensors").read_bytes())
 
 
 def _marks(is_marked: torch.Tensor) -> set[int]:
     return set(is_marked.nonzero().flatten().tolist())
+
+
+def _merged_marks(merge: events.Round) -> torch.Tensor:
+    return torch.from_numpy(merged_values[merge.digest][1][:NUM_MARKS])
 
 
 def _recovered_from_journal(tape: list[events.Event]) -> set[tuple[int, int]]:
@@ -58,6 +71,35 @@ def _recovered_from_journal(tape: list[events.Event]) -> set[tuple[int, int]]:
     return found
 
 
+def surviving_merges(tape: list[events.Event], merges: list[events.Round]) -> list[events.Round]:
+    """Return the merges that no recovery has undone, and check that each version has only one value."""
+    digests: dict[tuple[int, tuple[int, int]], str] = {}
+    applied: dict[tuple[int, int], tuple[int, int]] = {}
+
+    def see(index: int, version: tuple[int, int], digest: str) -> None:
+        is_same = digests.setdefault((index, version), digest) == digest
+        expect(is_same, f"versions: fragment {index} has two values at {version}")
+
+    for event in tape:
+        if isinstance(event, events.Round):
+            earlier = [merge.version for merge in merges if merge.fragment_index == event.fragment_index]
+            expect(all(version < event.version for version in earlier), f"versions: {event} goes back")
+            see(event.fragment_index, event.version, event.digest)
+            merges.append(event)
+        elif isinstance(event, events.Applied):
+            if event.rounding is None:  # a lagging learner holds an approximation
+                see(event.fragment_index, event.version, event.digest)
+            key = event.learner_id, event.fragment_index
+            expect(applied.get(key, (0, 0)) <= event.version, f"versions: {event} goes back")
+            applied[key] = event.version
+        elif isinstance(event, events.Recovered):
+            merges = [merge for merge in merges if merge.version <= event.fragments[merge.fragment_index].adopted]
+            for index, fragment in enumerate(event.fragments):
+                see(index, fragment.adopted, fragment.digest)
+                see(index, (event.incarnation, fragment.adopted.outer_step), fragment.digest)
+    return merges
+
+
 def check_run(world: World, run: Run) -> None:
     if run.directory.model.exists():
         _FinishedRun(world, run).check()
@@ -74,17 +116,17 @@ class _FinishedRun:
         self._summary = "\n".join(run.syncer.process.output)
         self._tape = list(read_events(run.directory.tape))
         self._model = read_model(run.directory.model)
-        layout = FragmentLayout.build(dict.fromkeys(self._model, (NUM_MARKS,)), len(self._model))
-        self._fragments = [self._model[fragment.names[0]] for fragment in layout.fragments]
+        layout = FragmentLayout.build(dict.fromkeys(self._model, (FRAGMENT_SIZE,)), len(self._model))
+        self._fragments = [self._model[fragment.names[0]][:NUM_MARKS] for fragment in layout.fragments]
         self._marks = [Counter[int]() for _ in self._fragments]  # how often each fragment has merged each step
         # A checkpoint has no marks if a reset has discarded all of its steps.
         began_later = run.has_had("lose_run") and latest_run(run.directory).facts.workload.first_step > 0
         self._continues_lost_run = began_later or any(values[: run.first_mark].any() for values in self._fragments)
 
     def check(self) -> None:
-        self._check_end()
         self._check_models()
         self._check_merges()
+        self._check_end()
         self._check_tokens()
         self._check_losses()
         self._check_saved_steps()
@@ -101,19 +143,22 @@ class _FinishedRun:
         expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
         if "total_tokens" in self._run.options:
             self._check_budget()
-        elif job.num_epochs is None and not self._was_ended_by_its_users():
+        elif applies(Check.LAST_STEP, job.num_epochs is None and not self._was_ended_by_its_users()):
             expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
             reached = max(clock.global_step for clock in job.clocks)
             expect(reached >= job.num_steps, f"early end: no learner has passed step {reached}")
 
     def _check_budget(self) -> None:
-        """Check that a run by tokens ends within one merge interval of its length, unless a fault prevents that."""
+        """Check that a run by tokens misses its length only by steps that were lost, or that it heard of too late."""
         run, merged = self._run, self._status.tokens.merged
         budget = run.options["total_tokens"]
-        interval = self._status.sync_every * len(run.learners) * BATCH_SIZE
-        if set(run.faults) <= {"join", "stop_run"} and run.options["on_arrival"] == "carry":
-            expect(abs(merged - budget) <= interval, f"budget: {merged} of {budget} tokens")
-        elif merged < 0.95 * budget and "Trained on" in self._summary:
+        if applies(Check.BUDGET, not self._continues_lost_run and not self._was_ended_by_its_users()):
+            tolerance = lag_steps(self._world) * len(run.learners) * BATCH_SIZE
+            unheard = sum(len(step.examples) for step in self._world.steps if step.is_cut_off)
+            missing = self._tokens_missing(set(range(run.first_mark, len(self._world.steps))))
+            expect(merged <= budget + tolerance + unheard, f"budget: {merged} of {budget} tokens, {unheard} cut off")
+            expect(merged >= budget - tolerance - missing, f"budget: {merged} of {budget} tokens, {missing:g} lost")
+        if merged < 0.95 * budget and "Trained on" in self._summary:
             expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
 
     def _was_ended_by_its_users(self) -> bool:
@@ -143,33 +188,6 @@ class _FinishedRun:
                 is_equal = all(torch.equal(held[name], tensor) for name, tensor in self._model.items())
                 expect(is_equal, f"model: {service.name} ends with other parameters than the syncer")
 
-    def _surviving_merges(self, tape: list[events.Event], merges: list[events.Round]) -> list[events.Round]:
-        """Return the merges that no recovery has undone, and check that each version has only one value."""
-        digests: dict[tuple[int, tuple[int, int]], str] = {}
-        applied: dict[tuple[int, int], tuple[int, int]] = {}
-
-        def see(index: int, version: tuple[int, int], digest: str) -> None:
-            is_same = digests.setdefault((index, version), digest) == digest
-            expect(is_same, f"versions: fragment {index} has two values at {version}")
-
-        for event in tape:
-            if isinstance(event, events.Round):
-                earlier = [merge.version for merge in merges if merge.fragment_index == event.fragment_index]
-                expect(all(version < event.version for version in earlier), f"versions: {event} goes back")
-                see(event.fragment_index, event.version, event.digest)
-                merges.append(event)
-            elif isinstance(event, events.Applied):
-                see(event.fragment_index, event.version, event.digest)
-                key = event.learner_id, event.fragment_index
-                expect(applied.get(key, (0, 0)) <= event.version, f"versions: {event} goes back")
-                applied[key] = event.version
-            elif isinstance(event, events.Recovered):
-                merges = [merge for merge in merges if merge.version <= event.fragments[merge.fragment_index].adopted]
-                for index, fragment in enumerate(event.fragments):
-                    see(index, fragment.adopted, fragment.digest)
-                    see(index, (event.incarnation, fragment.adopted.outer_step), fragment.digest)
-        return merges
-
     def _check_merges(self) -> None:
         """Check that the model has exactly the steps in the updates that were merged, and each of them once."""
         revived = set(range(self._run.first_mark))
@@ -178,11 +196,18 @@ class _FinishedRun:
         # An int2 download defers small marks to a later merge, and the journal lacks that rounding error.
         may_be_deferred: list[set[int]] = [set() for _ in self._fragments]
         may_be_forgotten: list[set[int]] = [set() for _ in self._fragments]
+        unrounded = list(self._fragments)
         recovered = _recovered_from_journal([*self._run.parent_tape, *self._tape])
-        for merge in self._surviving_merges(self._tape, self._surviving_merges(self._run.parent_tape, [])):
+        for merge in surviving_merges(self._tape, surviving_merges(self._run.parent_tape, [])):
+            if not merge.participants:  # the final rounding may erase marks that are smaller than its grid
+                before, after = unrounded[merge.fragment_index], _merged_marks(merge)
+                expect((after - before).abs().max() <= before.abs().max() / 64, f"merges: {merge} does more than round")
+                may_be_forgotten[merge.fragment_index] |= _marks((after == 0) & (before != 0))
+                continue
+            unrounded[merge.fragment_index] = _merged_marks(merge)
             for participant in merge.participants:
                 update, payload = self._world.updates[participant.update_id, merge.fragment_index]
-                values = decode(payload, update.wire_format, (NUM_MARKS,))
+                values = decode(payload, update.wire_format, (FRAGMENT_SIZE,))[:NUM_MARKS]
                 marks = _marks(values < -0.5)
                 if update.diverged_at is not None:  # it holds whole parameters, with steps that the run may have lost
                     revived |= _marks(values != 0)
@@ -202,7 +227,8 @@ class _FinishedRun:
             expect(not twice, f"merges: fragment {index} has merged the steps {twice} twice")
             extra = _marks(values.abs() > _MAX_RESIDUE) - set(counts) - revived
             expect(not extra, f"merges: fragment {index} has the steps {extra}, which were undone or never merged")
-            if self._run.options["on_arrival"] == "carry":  # otherwise a late update replaces the one before it
+            # With `overwrite`, a late update replaces the one before it.
+            if applies(Check.MERGED_STEPS, self._run.options["on_arrival"] == "carry"):
                 sizes = torch.where(may_be_negative[index], values.abs(), values)
                 missing = set(counts) - _marks(sizes > _MIN_MARK) - may_be_forgotten[index]
                 expect(not missing, f"merges: fragment {index} lacks the merged steps {missing}")
@@ -226,7 +252,7 @@ class _FinishedRun:
             trained[step.pid] += len(step.examples)
         expect(tokens.pending <= rounding, f"losses: tokens are pending after the end: {tokens}")
         expect(sum(tokens) <= trained.total() + rounding, f"losses: {trained.total()} were trained, not {tokens}")
-        if not run.has_had("cut_power", "fill_disk"):
+        if applies(Check.NO_LOST_MERGE, not run.has_had("cut_power", "fill_disk")):
             num_lost = sum(event.merges_lost for event in self._tape if isinstance(event, events.Recovered))
             expect(not num_lost, f"losses: {num_lost} merges were lost, although no disk has failed")
 
@@ -238,21 +264,32 @@ class _FinishedRun:
                 num_missing = trained[pid] - self._tokens_in_model(pid)
                 expect(num_missing <= row.tokens_lost + 1, f"losses: {num_missing:g} tokens are missing: {row}")
                 has_taken_part = self._tokens_in_model(pid) > 0  # else it may have joined during the final merges
-                may_lose_steps = run.has_had(*_MAY_LOSE_STEPS) or "eval_every" in run.options
                 # The cause is in the learner's last report, which is lost if its connection breaks before its goodbye.
-                if has_taken_part and not may_lose_steps and row.state == "left":
+                if applies(Check.LOSS_HAS_CAUSE, has_taken_part and row.state == "left"):
+                    num_missing -= self._tokens_missing(self._touched_marks(service.process))
                     expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
 
-        scenario = self._world.scenario
-        has_plan = (
-            run.job.num_epochs is None and "expected_learners" in run.options and "total_tokens" not in run.options
-        )
-        if has_plan and "Trained on" in self._summary and not self._continues_lost_run:
-            planned = run.job.num_steps * scenario.num_learners * BATCH_SIZE
+        has_plan = run.job.num_epochs is None and "total_tokens" not in run.options and not self._continues_lost_run
+        if applies(Check.SUMMARY, has_plan and "Trained on" in self._summary):
+            merges = surviving_merges(self._tape, surviving_merges(run.parent_tape, []))
+            num_learners = run.options.get("expected_learners") or max(len(merge.participants) for merge in merges)
+            planned = run.job.num_steps * num_learners * BATCH_SIZE
             lost = tokens.lost - sum(row.tokens_overwritten for row in rows.values())
             if min(planned - tokens.merged, lost) > 0.15 * planned:
                 kind = "restored run" if run.has_had("restore") else "run"
                 expect("fewer tokens" in self._summary, f"summary: the {kind} hides {lost} tokens\n{self._summary}")
+
+    def _touched_marks(self, process: Process) -> set[int]:
+        """Return the steps of a process that a fault may have kept out of the model.
+
+        A failed disk loses merges from before the next start of the syncer. A learner that is disturbed after its last
+        merged step may miss the final merges.
+        """
+        steps = {mark: step for mark, step in enumerate(self._world.steps) if step.pid == process.pid}
+        lost_until = self._run.syncer_started_at if self._run.has_had(*_MAY_LOSE_MERGES) else 0.0
+        merged_at = max((steps[mark].at for mark in reduce(and_, self._marks) if mark in steps), default=0.0)
+        misses_end = process.disturbed_until > merged_at
+        return {mark for mark, step in steps.items() if step.at < lost_until or (misses_end and step.at > merged_at)}
 
     def _check_saved_steps(self) -> None:
         """Check that each step in a checkpoint from which a learner has resumed is merged or reported as lost."""
@@ -261,12 +298,19 @@ class _FinishedRun:
             return
         rows = {row.learner_id: row for row in self._status.learners}
         for script in run.learners.values():
-            if num_missing := self._tokens_missing(script.resumed_marks):
+            num_missing = self._tokens_missing(script.resumed_marks)
+            if applies(Check.SAVED_STEPS, script.resumed_marks) and num_missing:
                 row = rows[script.learner_id]
                 expect(num_missing <= row.tokens_lost + 1, f"saved steps: {num_missing:g} tokens are missing: {row}")
-        has_discarded = any(row.tokens_overwritten for row in rows.values()) or self._world.scenario.has_bad_data
-        if set(run.faults) <= {"stop_run", "restart_in_outage", "join"} and not has_discarded:
-            num_missing = self._tokens_missing(run.safe_marks)
+        discarding = {f"{run.name}/learner-{row.learner_id}" for row in rows.values() if row.tokens_overwritten}
+        names = {mark: scheduler.processes[self._world.steps[mark].pid].name for mark in run.safe_marks}
+        leaving = {service.name for service, script in run.learners.items() if script.leaves}
+        safe_marks = {mark for mark, name in names.items() if name not in discarding | leaving}
+        is_sound = (
+            set(run.faults) <= HARMLESS | {"restart_in_outage", "leave"} and not self._world.scenario.has_bad_data
+        )
+        if applies(Check.SAFE_STEPS, is_sound and safe_marks):
+            num_missing = self._tokens_missing(safe_marks)
             expect(not num_missing, f"saved steps: a stop or a restart has lost {num_missing:g} tokens")
 
     def _tokens_missing(self, marks: set[int]) -> float:
@@ -292,7 +336,7 @@ class _FinishedRun:
             step._replace(examples=[one for one in step.examples if (one >= SECOND_CORPUS) == is_second])
             for step in self._world.steps
         ]
-        if self._run.options["on_arrival"] == "overwrite":
+        if not applies(Check.COVERAGE, self._run.options["on_arrival"] == "carry"):
             return  # this rule discards the steps that a learner takes during a merge
         in_model = reduce(
             and_, (Counter(one for mark in marks for one in steps[mark].examples) for marks in self._marks)
@@ -311,7 +355,7 @@ class _FinishedRun:
             len(whole) <= coverage.num_trained + coverage.num_skipped + coverage.num_repeated,
             f"coverage: the model has {len(whole)} examples with repeats: {coverage}",
         )
-        if num_epochs is not None and not self._was_ended_by_its_users():
+        if applies(Check.EPOCHS, num_epochs is not None and not self._was_ended_by_its_users()):
             num_missing = num_epochs * (scenario.num_examples // (2 if is_second else 1)) - at_most
             num_missing -= self._num_excused_examples(coverage)
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")
@@ -327,5 +371,13 @@ class _FinishedRun:
         has_lost_merges = self._run.has_had("restore", "fill_disk")
         was_too_late = any(service.name in self._world.returned_when_done for service in self._run.learners)
         is_reported = any(isinstance(event, events.Warned) and "left unread" in event.text for event in self._tape)
-        may_lack_reader = self._world.scenario.has_second_corpus and self._run.faults
+        joins = Counter(event.learner_id for event in self._tape if isinstance(event, events.Join))
+        has_steady_reader = any(
+            joins[script.learner_id] == 1
+            and script.final_model
+            and not (script.leaves or service.process.disturbed_until)
+            for service, script in self._run.learners.items()
+            if script.learner_id in coverage.learner_ids
+        )
+        may_lack_reader = self._world.scenario.has_second_corpus and self._run.faults and not has_steady_reader
         return coverage.num_unread if is_reported and (may_lack_reader or (has_lost_merges and was_too_late)) else 0

@@ -16,6 +16,7 @@ from hf_diloco.storage.tape import read_events
 from simulation import mirror_checks
 from simulation.disk import ROOT, disk
 from simulation.network import network
+from simulation.result_checks import check_result
 from simulation.scenario import LONG_RUN_STEPS, NUM_MARKS, log_uniform
 from simulation.scheduler import Process, scheduler
 from simulation.services import Service, hf_diloco
@@ -108,13 +109,17 @@ def partition(world: World, run: Run) -> None:
 
 def slow_link(world: World, run: Run) -> None:
     """Make a learner's upload of the model take up to 60 steps, for a while or until the end."""
-    scenario = world.scenario
-    model_seconds = 2 * NUM_MARKS * run.options["num_fragments"] / scenario.links.bytes_per_second
-    slowdown = log_uniform(world.rng, 4, 60) * scenario.step_seconds / model_seconds
-    name = world.rng.choice(list(run.learners)).name
-    network.slowdowns[name] = slowdown, slowdown / world.rng.choice([1, 5, 5])
+    service = _choose(world, list(run.learners))
+    slow_down(run, service, log_uniform(world.rng, 4, 60), world.rng.choice([1, 5, 5]))
     if world.rng.random() < 0.5:
-        scheduler.call_at(scheduler.now + 15 * scenario.step_seconds, network.slowdowns.pop, name, None)
+        scheduler.call_at(scheduler.now + 15 * world.scenario.step_seconds, network.slowdowns.pop, service.name, None)
+
+
+def slow_down(run: Run, learner: Service, upload_steps: float, download_factor: float) -> None:
+    scenario = run.world.scenario
+    model_seconds = 2 * NUM_MARKS * run.options["num_fragments"] / scenario.links.bytes_per_second
+    slowdown = upload_steps * scenario.step_seconds / model_seconds
+    network.slowdowns[learner.name] = slowdown, slowdown / download_factor
 
 
 def long_outage(world: World, run: Run) -> None:
@@ -125,7 +130,11 @@ def long_outage(world: World, run: Run) -> None:
 def freeze(world: World, run: Run) -> None:
     """Suspend all threads of a process. Its connections stay up, as they do when a helper process serves them."""
     if (service := _choose(world, run.services)).is_running:
-        service.process.frozen_until = scheduler.now + _duration(world)
+        seconds = _duration(world)
+        service.process.frozen_until = scheduler.now + seconds
+        for learner in [service] if service in run.learners else run.learners:
+            if learner.is_running:
+                learner.process.disturb(seconds)
 
 
 # Learners
@@ -182,6 +191,7 @@ def stop_run(world: World, run: Run) -> None:
     for service in (run.syncer, *run.learners):
         service.disable_restarts()
     running = [script for service, script in run.learners.items() if service.is_running]
+    began_at = scheduler.now
     try:
         hf_diloco("stop", run.path, timeout_seconds=100 * max(world.scenario.step_seconds, 1))
     except DiLoCoError as error:
@@ -189,6 +199,8 @@ def stop_run(world: World, run: Run) -> None:
             raise
     if run.status().state == "stopped" and run.options["on_arrival"] == "carry":
         run.safe_marks.update(mark for script in running for mark in script.marks)
+    if run.syncer.process and any("The global model is in" in text for text in run.syncer.process.output):
+        check_result(run, began_at)
     run.start()
 
 
@@ -386,13 +398,19 @@ _COMMANDS = [
     roll_back,
     extend,
 ]
+_CALM_CHANCES = {stop_run: 0.7, join: 0.3, leave: 0.2}
 _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
 
 
 def draw_faults(world: World) -> list[Fault]:
     kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
     kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
-    faults = world.rng.choices(kinds, k=world.rng.choice([0, 1, 2, 2, 3, 3, 4, 4, 5, 6]))
-    if "wire_format" not in world.scenario.settings:
+    if world.scenario.is_calm:
+        faults = [fault for fault, chance in _CALM_CHANCES.items() if world.rng.random() < chance]
+        world.rng.shuffle(faults)
+    else:
+        faults = world.rng.choices(kinds, k=world.rng.choice([1, 2, 2, 3, 3, 4, 4, 5, 6]))
+    if "wire_format" not in world.scenario.settings and world.rng.random() < 0.4:
         faults.insert(0, slow_link)
-    return [long_outage, *faults] if world.scenario.num_steps == LONG_RUN_STEPS else faults
+    has_outage = world.scenario.num_steps == LONG_RUN_STEPS and not world.scenario.is_calm
+    return [long_outage, *faults] if has_outage else faults

@@ -9,6 +9,7 @@ import torch
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.history.restore import restore_if_empty
+from simulation.applicability import Check, applies
 from simulation.checks import expect, read_model
 from simulation.disk import EPOCH_SECONDS, ROOT
 from simulation.scheduler import scheduler
@@ -33,7 +34,7 @@ def check_mirror(world: World) -> None:
     printed = [*run.syncer.process.output, *run.syncer.process.warnings]
     if run.has_had("fill_disk") and any("The mirror lacks" in line for line in printed):
         return  # the syncer has reported the failure, but a full disk can keep it from updating the status too
-    if not reports_success(world):
+    if not applies(Check.MIRROR, reports_success(world)):
         is_excused = max(bucket.fails_until, bucket.denies_deletes_until, world.expired_at) > 0
         is_excused |= run.has_had("preempt", "fill_disk")
         expect(is_excused, f"mirror fails: on a healthy store: {run.status().mirror_error}")

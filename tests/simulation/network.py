@@ -48,6 +48,16 @@ class Network:
             for connection in listener.accepted.values():
                 if name in (end.process.name for end in connection.ends):
                     connection.sever("no heartbeat", listener.timeout_seconds)
+                    connection.ends[0].process.disturb(max(seconds, listener.timeout_seconds))
+
+    def is_heard(self, learner: Process) -> bool:
+        """Return whether a learner has a working connection to a coordinator that is not frozen."""
+        return any(
+            connection.ends[0].process is learner and not connection.is_severed
+            for listener in self.listeners.values()
+            if listener.process.name.endswith("/syncer") and listener.process.frozen_until <= scheduler.now
+            for connection in listener.accepted.values()
+        )
 
     def reaches(self, end: _End) -> bool:
         return end.is_open and scheduler.now >= self._cut_until.get(end.process.name, 0.0)
@@ -57,7 +67,7 @@ class _Connection:
     def __init__(self, dialer: Dialer, listener: Listener) -> None:
         self.learner_id = dialer.learner_id
         self.ends = dialer, listener
-        self._is_severed = False
+        self.is_severed = False
         self._slowness = scheduler.rng.uniform(0.25, 1.0)
         self._message_at = dict.fromkeys(self.ends, 0.0)  # last arrival without a payload, by sender
         self.drained_at = dict.fromkeys(self.ends, 0.0)  # last arrival of any kind
@@ -81,13 +91,13 @@ class _Connection:
         scheduler.call_at(arrives_at, self._deliver, self.ends[sender is self.ends[0]], event)
 
     def _deliver(self, receiver: _End, event: Received) -> None:
-        if not self._is_severed:
+        if not self.is_severed:
             receiver.events.put((self, event))
 
     def sever(self, reason: str, notice_seconds: float) -> None:
         """Lose all messages in transit. Each end notices within ``notice_seconds``."""
-        if not self._is_severed:
-            self._is_severed = True
+        if not self.is_severed:
+            self.is_severed = True
             for end in self.ends:
                 noticed_at = scheduler.now + notice_seconds * scheduler.rng.uniform(0.7, 1.0)
                 scheduler.call_at(noticed_at, end.on_down, self, reason)
@@ -172,6 +182,10 @@ class Dialer(_End):
             listener.on_up(connection)
             self.on_up(connection)
         elif self.is_open:
+            if not network.reaches(self) or (
+                listener is not None and listener.is_open and not network.reaches(listener)
+            ):
+                self.process.disturb(network.quality.redial_seconds)
             self._dial_later()
 
     def _dial_later(self) -> None:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from simulation.network import Quality
+from simulation.problem import NUM_WEIGHTS
 
 BATCH_SIZE = 2
 LONG_RUN_STEPS = 60
 SECOND_CORPUS = 10_000  # its first example
-NUM_MARKS = 1024  # parameters in a fragment, and thus the most steps that a simulation can take
+NUM_MARKS = 1024  # in a fragment, and thus the most steps that a simulation can take
+FRAGMENT_SIZE = NUM_MARKS + NUM_WEIGHTS
+DEFAULTS = {"on_arrival": "carry", "min_quorum": 1}  # which the checks read, but the syncer is not given
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -32,6 +35,8 @@ class Scenario:
     tape_part_bytes: int
     links: Quality
     settings: dict[str, Any]  # of the syncer
+    rate_factor: float = 0.5  # for `problem`; at 1, an ordinary boosted merge of a whole interval overshoots
+    is_calm: bool = False  # nothing fails: learners only come, go and slow down, and the run is stopped
     has_other_arguments: bool = False  # each learner has a learning rate and a weight decay of its own
     has_second_corpus: bool = False  # learner 1 has a dataset of its own
 
@@ -48,30 +53,28 @@ def log_uniform(rng: random.Random, low: float, high: float) -> float:
     return float(f"{math.exp(rng.uniform(math.log(low), math.log(high))):.3g}")
 
 
+def uses_defaults(seed: int) -> bool:
+    """Return whether a seed starts several learners, with no setting of the algorithm or the links."""
+    return seed % 5 < 3
+
+
 def draw_scenario(seed: int) -> Scenario:
-    scenario = _draw_uniform_scenario(seed)
-    rng = random.Random(f"{seed} job")
-    settings = dict(scenario.settings)
-    if scenario.num_epochs is None and rng.random() < 0.25:
-        settings["total_tokens"] = scenario.num_steps * scenario.num_learners * BATCH_SIZE
+    rng = random.Random(f"{seed} scenario")
+    is_calm = seed % 3 == 0
+    step_seconds = log_uniform(rng, 0.05, 120.0)
+    num_learners = rng.choice([2, 2, 2, 2, 3, 3, 4, 5] if uses_defaults(seed) else [1, 1, 1, 2, 2, 3])
+    num_steps = rng.choice([*range(16, 30), LONG_RUN_STEPS, LONG_RUN_STEPS])
+    unit = rng.choice(["steps", "epochs", "epochs", "tokens", "tokens"] + ([] if is_calm else 3 * ["steps"]))
+    data = "table" if unit == "epochs" else rng.choice(["table", "files", "files", "mixture", "stream", "own"])
+    num_epochs = rng.choice([1, 1, 2]) if unit == "epochs" else None
+    has_bad_example = not is_calm and data != "own" and rng.random() < 0.2
+    settings = _draw_settings(rng, step_seconds, num_learners)
+    if not uses_defaults(seed):
+        settings |= _draw_algorithm(rng, num_learners)
+    if unit == "tokens":
+        settings["total_tokens"] = num_steps * num_learners * BATCH_SIZE
     if settings["min_quorum"] == 1 and rng.random() < 0.3:
         del settings["expected_learners"]
-    return replace(
-        scenario,
-        settings=settings,
-        has_other_arguments=rng.random() < 0.5,
-        has_second_corpus=scenario.data == "table" and not scenario.has_bad_data and rng.random() < 0.25,
-    )
-
-
-def _draw_uniform_scenario(seed: int) -> Scenario:
-    """Draw a run whose learners all have the same arguments."""
-    rng = random.Random(f"{seed} scenario")
-    step_seconds = log_uniform(rng, 0.05, 120.0)
-    num_learners = rng.choice([1, 1, 2, 2, 2, 2, 3])
-    num_steps = rng.choice([*range(16, 30), LONG_RUN_STEPS])
-    data = rng.choice(4 * ["table"] + 2 * ["files"] + ["mixture", "stream", "own"])
-    num_epochs = rng.choice([None, 1, 1, 2]) if data == "table" else None
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))
     shares = [rng.choice([1, 1, 5]) for _ in range(rng.choice([2, 4, 12]) if data in ("files", "mixture") else 1)]
     return Scenario(
@@ -81,34 +84,30 @@ def _draw_uniform_scenario(seed: int) -> Scenario:
         num_epochs=num_epochs,
         data=data,
         file_sizes=tuple(max(round(num_examples * share / sum(shares)), 9) for share in shares),
-        bad_example=rng.randrange(16) if data != "own" and rng.random() < 0.15 else None,
-        unreadable_example=8 if data == "files" and rng.random() < 0.2 else None,
+        bad_example=rng.randrange(16) if has_bad_example else None,
+        unreadable_example=8 if not is_calm and data == "files" and rng.random() < 0.3 else None,
         save_steps=rng.randint(4, 12),
-        has_mirror=rng.random() < 0.5,
+        has_mirror=not is_calm and rng.random() < 0.5,
         tape_part_bytes=rng.choice([20_000, 1 << 30, 1 << 30]),
         links=Quality(
             latency_seconds=log_uniform(rng, 0.001, min(step_seconds, 0.3)),
             bytes_per_second=round(4 * NUM_MARKS / step_seconds * log_uniform(rng, 0.3, 100.0)),
-            break_chance=rng.choice([0.0, 0.0, 0.002, 0.01]),
+            break_chance=0.0 if is_calm else rng.choice([0.0, 0.0, 0.002, 0.01]),
             redial_seconds=min(max(step_seconds / 4, 0.2), 5.0),
         ),
-        settings=_draw_settings(rng, step_seconds, num_learners),
+        settings={name: value for name, value in settings.items() if value is not None},
+        is_calm=is_calm,
+        has_other_arguments=rng.random() < 0.5,
+        has_second_corpus=data == "table" and not has_bad_example and rng.random() < 0.25,
     )
 
 
 def _draw_settings(rng: random.Random, step_seconds: float, num_learners: int) -> dict[str, Any]:
-    num_fragments = rng.choice([1, 2, 2, 2, 3])
     interval_seconds = max(step_seconds, 0.5)
-    settings = {
+    return DEFAULTS | {
         "expected_learners": num_learners,
-        "num_fragments": num_fragments,
-        "syncer_shards": rng.choice([1, 1, 1, min(2, num_fragments), num_fragments]),
-        "sync_every": rng.choice([*range(3, 9), None]),
-        "min_quorum": rng.choice([1, 1, 1, num_learners]),
-        "wire_format": rng.choice(["fp32", "bf16", "int8", "int4", None, None, None]),
-        "on_arrival": rng.choice(["carry"] * 7 + ["overwrite"]),
-        "merge": rng.choice([None, "average"]),
-        "max_grace_seconds": rng.choice([None, None, 0.0]),
+        "num_fragments": rng.choice([1, 1, 2]),  # a real model gets several because of its size
+        "syncer_shards": 1,
         "eval_every": rng.choice([None, None, 9]),
         "save_every": rng.choice([None, None, 10]),
         "checkpoint_every_seconds": round(interval_seconds * rng.choice([10, 25, 1000])),
@@ -116,4 +115,17 @@ def _draw_settings(rng: random.Random, step_seconds: float, num_learners: int) -
         "mirror_every_seconds": round(interval_seconds * rng.choice([10, 25])),
         "rollback_window_seconds": round(interval_seconds * rng.choice([0, 20])),
     }
-    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _draw_algorithm(rng: random.Random, num_learners: int) -> dict[str, Any]:
+    num_fragments = rng.choice([1, 2, 2, 2, 3])
+    return {
+        "num_fragments": num_fragments,
+        "syncer_shards": rng.choice([1, min(2, num_fragments), num_fragments]),
+        "sync_every": rng.choice([*range(3, 9), None]),
+        "min_quorum": rng.choice([1, 1, num_learners]),
+        "wire_format": rng.choice(["fp32", "bf16", "int8", "int4", None, None]),
+        "on_arrival": rng.choice(["carry"] * 4 + ["overwrite"]),
+        "merge": rng.choice([None, "average"]),
+        "max_grace_seconds": rng.choice([None, None, 0.0]),
+    }

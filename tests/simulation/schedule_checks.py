@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 
-from simulation.checks import expect
+from simulation.applicability import Check, applies
+from simulation.checks import HARMLESS, expect, lag_steps
 from simulation.script import Step
 from simulation.world import World
 
 _LOSE_EVENTS = ("restore", "cut_power", "fill_disk", "lose_run", "copy_directory")  # or give two runs the same key
-_MAX_LAG_SECONDS = 1.0  # between two leases, which bring the progress of a run by epochs
-_MAX_LAG_STEPS = 5
 
 
 def check_schedule(world: World) -> None:
@@ -20,11 +19,11 @@ def check_schedule(world: World) -> None:
         if peak := _unscaled_peak(world, step):
             peaks[step.rates.run_key].add(peak)
             _check_decay(world, step, peak)
-    if not world.main.has_had(*_LOSE_EVENTS):
+    if applies(Check.ONE_PEAK, not world.main.has_had(*_LOSE_EVENTS)):
         expect(all(len(found) == 1 for found in peaks.values()), f"schedule: the peak rates differ: {dict(peaks)}")
-    if world.scenario.num_epochs is None and "total_tokens" not in world.scenario.settings:
+    if applies(Check.SCHEDULE_BY_STEPS, world.scenario.num_epochs is None and "total_tokens" not in world.main.options):
         _check_positions_by_steps(world)
-    elif _has_lost_nothing(world):
+    elif applies(Check.SCHEDULE_BY_WORK, len(world.runs) == 1 and _has_lost_nothing(world)):
         _check_positions_by_work(world)
 
 
@@ -54,16 +53,15 @@ def _check_positions_by_steps(world: World) -> None:
 
 
 def _has_lost_nothing(world: World) -> bool:
-    is_undisturbed = set(world.main.faults) <= {"join", "stop_run", "leave"} and not world.scenario.links.break_chance
+    is_undisturbed = set(world.main.faults) <= HARMLESS | {"leave"} and not world.scenario.links.break_chance
     return is_undisturbed and not world.scenario.has_bad_data and not world.main.status().tokens.lost
 
 
 def _check_positions_by_work(world: World) -> None:
     """Check that no step is far behind the schedule of an earlier one, and that the schedule is used up at the end."""
-    lag_steps = _MAX_LAG_STEPS + _MAX_LAG_SECONDS / world.scenario.step_seconds
-    tolerance = lag_steps * len(world.main.learners) / len(world.steps)
+    tolerance = lag_steps(world) * len(world.main.learners) / len(world.steps)
     reached = 0.0
-    for number, step in enumerate(world.steps):
+    for number, step in enumerate(sorted(world.steps, key=lambda step: step.began_at)):
         position = step.rates.position
         expect(position >= reached - tolerance, f"schedule: {step} follows one at {reached:.2f}")
         reached = max(reached, position)

@@ -27,12 +27,16 @@ class Process:
     is_alive: bool = True
     was_signalled: bool = False
     frozen_until: float = 0.0
+    disturbed_until: float = 0.0  # when the last fault or pause that kept it from merges ended
     main_thread: Any = None
     handlers: dict[int, Any] = field(default_factory=dict)  # by signal
     at_exit: list[Callable[[], object]] = field(default_factory=list)
     before_write: Callable[[str], None] = lambda _: None
     output: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)  # logged ones, which a command prints too
+
+    def disturb(self, seconds: float) -> None:
+        self.disturbed_until = max(self.disturbed_until, scheduler.now + seconds)
 
     def kill(self) -> None:
         """End all threads where they are. This does not return if one of them calls it."""
@@ -58,11 +62,12 @@ class Scheduler:
     def __init__(self) -> None:
         self.reset(0)
 
-    def reset(self, seed: int) -> None:
+    def reset(self, seed: int | str) -> None:
         self.now = 0.0
         self.rng = random.Random(f"{seed} schedule")
         self.log: list[tuple[float, bool, str]] = []  # the time, whether it is a detail, and the text
         self.problems: list[str] = []
+        self.applied: set[str] = set()  # see `applicability`
         self.processes: dict[int, Process] = {}
         self._timers: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._numbers = itertools.count()

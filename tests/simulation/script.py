@@ -1,7 +1,7 @@
 """The training script of a simulated learner. Each step raises a parameter of its own in every fragment by one.
 
 All other steps leave that parameter at zero, and so does any weighting of updates. A model therefore contains a step
-exactly if the step's parameter, its mark, is not zero.
+exactly if the step's parameter, its mark, is not zero. The step also descends on the loss in `problem`.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from hf_diloco.protocol.pace import Clock
+from simulation.network import network
 from simulation.optimizer import Rates, RecordingOptimizer, shape
-from simulation.scenario import BATCH_SIZE, NUM_MARKS, SECOND_CORPUS, Scenario
+from simulation.problem import descend, loss_of
+from simulation.scenario import BATCH_SIZE, FRAGMENT_SIZE, NUM_MARKS, SECOND_CORPUS, Scenario
 from simulation.scheduler import current_process, scheduler
 
 _SAVE_TOTAL_LIMIT = 2
@@ -54,6 +56,9 @@ class Step(NamedTuple):
     examples: list[int]
     epoch: int
     rates: Rates
+    began_at: float
+    at: float  # when it ended
+    is_cut_off: bool  # the syncer could not hear of it then
 
 
 @dataclass
@@ -71,7 +76,7 @@ class Marks(torch.nn.Module):
 
     def __init__(self, num_fragments: int) -> None:
         super().__init__()
-        self.marks = torch.nn.ParameterList(torch.zeros(NUM_MARKS) for _ in range(num_fragments))
+        self.marks = torch.nn.ParameterList(torch.zeros(FRAGMENT_SIZE) for _ in range(num_fragments))
         self.arrays = [tensor.detach().numpy() for tensor in self.marks]
 
     def forward(self, input_ids: torch.Tensor, mark: int, value: float) -> None:
@@ -126,7 +131,7 @@ class Script:
         )
         self.job.clocks.append(member.learner.clock)
         member.join()
-        member.shutdown.evaluate = partial(self._evaluate, member)
+        member.shutdown.evaluate = partial(self._evaluate, member, model)
         self._on_joined(member, saved.get("marks", []))
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
         protect_checkpoints(SimpleNamespace(state=state, args=args), member)
@@ -179,7 +184,10 @@ class Script:
                     self._save(member, model, state)
 
     def _step(self, model: Marks, examples: list[int], epoch: int, rates: Rates) -> None:
+        began_at = scheduler.now
         pause_seconds, self.pause_seconds = self.pause_seconds, 0.0
+        if pause_seconds or self.num_faulty_steps:
+            current_process().disturb(pause_seconds + 2 * self.step_seconds)
         if pause_seconds == math.inf:
             scheduler.sleep(_WATCHDOG_SECONDS)
             current_process().kill()
@@ -187,22 +195,31 @@ class Script:
         assert len(self.steps) < NUM_MARKS, "the run does not end, although its learners keep training"
         with torch.enable_grad():  # all simulated threads share this flag
             model(torch.tensor(examples), len(self.steps), math.nan if self.num_faulty_steps else 1.0)
+        for array in model.arrays:
+            descend(array, self.scenario.rate_factor)
         self.num_faulty_steps = max(self.num_faulty_steps - 1, 0)
         self.marks.append(len(self.steps))
-        self.steps.append(Step(current_process().pid, examples, epoch, rates))
+        process = current_process()
+        self.steps.append(
+            Step(process.pid, examples, epoch, rates, began_at, scheduler.now, not network.is_heard(process))
+        )
 
-    def _evaluate(self, member: membership.Membership) -> tuple[float, float]:
-        for _ in range(scheduler.rng.choice([1, 4, 30])):
+    def _evaluate(self, member: membership.Membership, model: Marks) -> tuple[float, float]:
+        num_batches = scheduler.rng.choice([1, 4, 30])
+        if not member.has_ended:
+            current_process().disturb(num_batches * self.step_seconds / 2)
+        for _ in range(num_batches):
             scheduler.sleep(self.step_seconds / 2)
             member.heartbeat.beat()
-        return 1.0, 1.0
+        loss = loss_of(model.arrays)
+        return loss, loss
 
     def _load(self) -> tuple[Marks, TrainerState]:
         model = Marks(self.scenario.settings["num_fragments"])
         if not (checkpoints := self.checkpoints()):
             return model, TrainerState()
         values = torch.frombuffer(bytearray((checkpoints[-1] / "marks").read_bytes()), dtype=torch.float32)
-        for tensor, stored in zip(model.marks, values.split(NUM_MARKS), strict=True):
+        for tensor, stored in zip(model.marks, values.split(FRAGMENT_SIZE), strict=True):
             tensor.data.copy_(stored)
         return model, TrainerState.load_from_json(checkpoints[-1] / "trainer_state.json")
 

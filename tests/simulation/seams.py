@@ -28,9 +28,11 @@ from greenlet import getcurrent
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.monitoring.display import Display
+from hf_diloco.storage.global_model.state import GlobalState
 from simulation import threads
 from simulation.disk import EPOCH_SECONDS, audit, disk
 from simulation.network import Dialer, Listener
+from simulation.problem import merged_values
 from simulation.scheduler import current_process, scheduler
 from simulation.store import StoreFileSystem
 
@@ -86,6 +88,8 @@ def install() -> None:
     replace("cli.syncer:_logging_to", lambda *_: contextlib.nullcontext())
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
     replace("processes.heartbeat:_MainThreadProbe", lambda: None)  # inspects the native thread
+    GlobalState.merge = _recording(GlobalState.merge)
+    GlobalState.round_final = _recording(GlobalState.round_final)
     # `interleave_datasets` prefetches from its sources in a thread pool.
     datasets.iterable_dataset.concurrent = SimpleNamespace(
         futures=_like(concurrent.futures, ThreadPoolExecutor=threads.InlineExecutor)
@@ -97,6 +101,14 @@ def install() -> None:
     logging.getLogger("hf_diloco").setLevel(logging.INFO)
     logging.captureWarnings(True)
     warnings.simplefilter("always", UserWarning)
+
+
+def _recording(merge: typing.Callable[..., None]) -> typing.Callable[..., None]:
+    def record(state: GlobalState, index: int, *args: Any, **kwargs: Any) -> None:
+        merge(state, index, *args, **kwargs)
+        merged_values.setdefault(state.digests[index], (scheduler.now, state.published[index].numpy().copy()))
+
+    return record
 
 
 def _report_real_thread(event: str, _: object) -> None:

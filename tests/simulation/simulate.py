@@ -14,10 +14,11 @@ from typing import NamedTuple
 
 import torch
 
-from simulation import seams
+from simulation import endings, seams
 from simulation.checks import check_run
 from simulation.faults import draw_faults
 from simulation.mirror_checks import check_mirror
+from simulation.result_checks import check_result, ending_began_at
 from simulation.scenario import Scenario, draw_scenario
 from simulation.schedule_checks import check_schedule
 from simulation.scheduler import current_process, scheduler
@@ -32,6 +33,7 @@ class Outcome(NamedTuple):
     faults: list[str]
     problems: list[str]
     log: list[tuple[float, bool, str]]
+    applied: set[str]  # the checks
 
     @property
     def digest(self) -> str:
@@ -44,36 +46,45 @@ class Outcome(NamedTuple):
         return "\n".join(lines)
 
 
-def simulate(seed: int, directory: Path) -> Outcome:
-    """Simulate a seed in an empty directory. Call `seams.install` first."""
+def simulate(seed: int | str, directory: Path) -> Outcome:
+    """Simulate a seed or one of `endings.CASES` in an empty directory. Call `seams.install` first."""
     os.chdir(directory)
     torch.default_generator.manual_seed(0)
     scheduler.reset(seed)
-    scenario = draw_scenario(seed)
+    scenario = draw_scenario(seed) if isinstance(seed, int) else endings.scenario_of(seed)
     seams.stretch_polling(scenario.step_seconds)
     seams.replace("storage.tape_parts:PART_BYTES", scenario.tape_part_bytes)
     world = World(scenario, random.Random(f"{seed} faults"))
     operator = scheduler.new_process("operator")
-    Thread(partial(_operate, world), process=operator).start()
+    Thread(partial(_operate, world, seed), process=operator).start()
     with contextlib.redirect_stdout(io.StringIO()):
         scheduler.run(operator)
-    return Outcome(scenario, world.main.faults, scheduler.problems, scheduler.log)
+    return Outcome(scenario, world.main.faults, scheduler.problems, scheduler.log, scheduler.applied)
 
 
-def _operate(world: World) -> None:
+def _operate(world: World, seed: int | str) -> None:
+    if isinstance(seed, int):
+        _operate_with_faults(world)
+    else:
+        endings.operate(world, seed)
+    current_process().kill()
+
+
+def _operate_with_faults(world: World) -> None:
     world.main.start()
     _inject_faults(world)
     patience = _PATIENCE_STEPS + _PATIENCE_SECONDS / world.scenario.step_seconds
     if world.wait_until(lambda: all(run.syncer.is_done for run in world.runs), patience):
         for run in world.runs:
             check_run(world, run)
+            if run.directory.model.exists():
+                check_result(run, ending_began_at(run))
         check_schedule(world)
         if world.scenario.has_mirror and not scheduler.problems:
             check_mirror(world)
     else:
         status = next(run for run in world.runs if not run.syncer.is_done).status()
         scheduler.fail(f"end: the run is still {status.state!r} at step {status.outer_step}\n{status}")
-    current_process().kill()
 
 
 def _inject_faults(world: World) -> None:

@@ -20,7 +20,8 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from simulation.disk import ROOT, disk
 from simulation.network import network
-from simulation.scenario import Scenario, log_uniform
+from simulation.problem import merged_values
+from simulation.scenario import DEFAULTS, Scenario, log_uniform
 from simulation.scheduler import Process, current_process, scheduler
 from simulation.script import BadExampleError, Job, Script, Step
 from simulation.services import Service, hf_diloco
@@ -45,6 +46,7 @@ class World:
         self._out_of_epochs: set[Process] = set()
         self.lr_scales: dict[int, list[float]] = {}  # by learner process, of each syncer that has welcomed it
         self.runs: list[Run] = []
+        merged_values.clear()
         disk.reset(flush_seconds=scenario.step_seconds * log_uniform(rng, 0.0005, 0.02))
         network.reset(scenario.links, self._observe)
         mirror = {"mirror": "simulated://mirror"} if scenario.has_mirror else {}
@@ -89,6 +91,7 @@ class Run:
         self.faults: list[str] = []
         self.safe_marks: set[int] = set()  # steps that a stop or a restart must not lose
         self.parent_tape: list[Event] = []  # of the run that this one was branched from
+        self.syncer_started_at = 0.0
         self._extended_at = 0.0  # when a syncer last started with --extend
         self._port = 1000 * len(world.runs)
         self.job = Job(f"127.0.0.1:{self._port}", world.scenario.num_steps, world.scenario.num_epochs)
@@ -164,7 +167,10 @@ class Run:
         if may_extend:  # it waits for a learner, even if the run has finished again
             self._extended_at = scheduler.now
             next(iter(self.learners)).start()
-        exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **self.options)
+        self.syncer_started_at = scheduler.now
+        unset = DEFAULTS.items() & self.world.scenario.settings.items()
+        options = {name: value for name, value in self.options.items() if (name, value) not in unset}
+        exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **options)
         return exit_code == 0 and not (may_extend and current_process().was_signalled)  # it may not have begun
 
     def _run_shard(self, index: int) -> bool:

@@ -1,0 +1,43 @@
+"""Checks the loss of the model that a run has saved, at its end or after a stop."""
+
+from __future__ import annotations
+
+import math
+import statistics
+
+from hf_diloco.storage.tape import read_events
+from simulation.applicability import Check, applies
+from simulation.checks import expect, read_model, surviving_merges
+from simulation.problem import INITIAL_LOSS, loss_of, merged_values
+from simulation.scheduler import scheduler
+from simulation.world import Run
+
+_TOLERATED_RISE = 0.01
+
+
+def ending_began_at(run: Run) -> float:
+    """Return when the first of the learners that stayed until the end took its last step."""
+    last_step_at = {step.pid: step.at for step in run.world.steps}
+    stayed = [service for service, script in run.learners.items() if script.final_model and not script.leaves]
+    return min((last_step_at.get(service.process.pid, math.inf) for service in stayed), default=math.inf)
+
+
+def check_result(run: Run, began_at: float) -> None:
+    """Compare the saved model with the global model of the time when the ending began, and with the status."""
+    saved = loss_of(tensor.numpy() for tensor in read_model(run.directory.model).values())
+    if applies(Check.ENDING, began_at < math.inf):
+        before = _global_loss(run, began_at)
+        scheduler.note(f"the loss was {before:.4f} at {began_at:.2f} s, and that of the saved model is {saved:.4f}")
+        expect(saved <= (1 + _TOLERATED_RISE) * before, f"ending: the loss rises from {before:.4f} to {saved:.4f}")
+    reported = run.status().saved_model_loss
+    if applies(Check.SAVED_LOSS, reported is not None):
+        expect(math.isclose(reported, saved), f"result: a loss of {reported} is reported for a model with {saved}")
+
+
+def _global_loss(run: Run, at: float) -> float:
+    losses = [INITIAL_LOSS] * run.options["num_fragments"]
+    for merge in surviving_merges(list(read_events(run.directory.tape)), surviving_merges(run.parent_tape, [])):
+        merged_at, values = merged_values[merge.digest]
+        if merged_at <= at:
+            losses[merge.fragment_index] = loss_of([values])
+    return statistics.fmean(losses)
