@@ -557,7 +557,7 @@ class Leader(Rank):
         drain = self._drain or Drain(self.learner_id, self._exchange, reason, preempted=preempted)
         self._until(partial(drain.poll, time.monotonic() + drain_seconds, patience_seconds))
         drain.report()
-        is_hasty = preempted and not drain.is_complete and self._exchange.queued_bytes() > 0
+        is_hasty = not drain.is_complete and self._exchange.queued_bytes() > 0
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
             send_statistics(self._exchange, self._parameters)
