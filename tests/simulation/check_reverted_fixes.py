@@ -30,6 +30,14 @@ DELETES_UNKNOWN_FILES = Edit(
 
 # By bug, the expected problem and the edits that bring the bug back.
 REVERTS = {
+    "delayed work is weighed only against the learners that are still there": (
+        "ending:",
+        Edit("protocol/syncer/shares.py", "return self.num_tokens[update.fragment_index] -", "return 0 *"),
+    ),
+    "a learner that was overtaken early adds its steps": (
+        "ending:",
+        Edit("protocol/learner/state.py", "fragment.check_overtaken(self.counters.steps)", "pass"),
+    ),
     "learners keep their own learning rates": (
         "schedule: the peak rates differ",
         Edit("syncer/learners/admission.py", "return factor or 1.0", "return 1.0"),
@@ -92,7 +100,15 @@ def test_random_seeds_find_the_bug(tmp_path, bug):
         text = (package / edit.source).read_text()
         assert text.count(edit.old) == 1, "the source has changed: update this case"
         (package / edit.source).write_text(text.replace(edit.old, edit.new))
-    command = [sys.executable, HERE, SEEDS, "--quiet", "--until", problem]
+    command = [
+        sys.executable,
+        HERE,
+        *(["endings"] if problem == "ending:" else []),
+        SEEDS,
+        "--quiet",
+        "--until",
+        problem,
+    ]
     result = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True)
     print(result.stdout)
     assert problem in result.stdout, result.stderr

@@ -16,9 +16,10 @@ CASES = [
     f"{ending}/{third}"
     for ending in (*_BY_LENGTH, "stop", "early-stopping", "preemption")
     for third in ("slow", "absent", "returned")
-]
+] + ["stop/slow-upload"]
 _NUM_STEPS = 44  # until the ending begins
 _OUTAGE_STEPS = 38  # long enough for a learner to diverge
+_SHORT_OUTAGE_STEPS = 8
 _SLOW_UPLOAD_STEPS = 120
 _PATIENCE_STEPS = 600
 
@@ -74,6 +75,9 @@ def _disturb_third(run: Run, how: str) -> None:
     run.faults.append(how)
     if how == "slow":
         slow_down(run, learner, _SLOW_UPLOAD_STEPS, download_factor=1)
+    elif how == "slow-upload":  # of a long update, which arrives after the others have left
+        slow_down(run, learner, _SLOW_UPLOAD_STEPS, download_factor=1000)
+        network.partition(learner.name, _SHORT_OUTAGE_STEPS * run.world.scenario.step_seconds)
     elif how == "absent":
         learner.kill()
     else:
@@ -85,7 +89,7 @@ def _end_early(run: Run, ending: str) -> None:
         hf_diloco("stop", run.path, timeout_seconds=_PATIENCE_STEPS * run.world.scenario.step_seconds)
     elif ending == "early-stopping":
         for script in run.learners.values():
-            script.leaves = True
+            script.leaves = script.is_early_stop = True
     else:  # in the order of `hf-diloco launch`
         for learner in run.learners:
             learner.terminate()

@@ -97,6 +97,7 @@ class Script:
     pause_seconds: float = 0.0  # added to the next step
     num_faulty_steps: int = 0  # the next steps write NaN
     leaves: bool = False
+    is_early_stop: bool = False  # it leaves because it considers the training done
     ends_loop: bool = False  # instead of leaving, it waits for the final model
     final_model: Marks | None = None
     marks: list[int] = field(default_factory=list)  # of its latest process, and of those that this one continues
@@ -174,7 +175,7 @@ class Script:
             elif self.leaves and self.ends_loop:
                 member.end_loop()
             elif self.leaves:
-                member.shutdown.leave("its user has stopped it")
+                member.shutdown.leave("its user has stopped it", is_early_stop=self.is_early_stop)
             elif batch := member.next_batch() if member.feed else SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0):
                 self._step(model, batch.inputs, batch.epoch, self._rates(member))
                 state.global_step += 1
