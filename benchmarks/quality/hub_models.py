@@ -106,6 +106,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--steps", type=int, choices=range(1, 101), metavar="1..100")
     options = parser.parse_args()
+    transformers.logging.disable_progress_bar()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     return int(min(measure_progress(kind, options.steps) for kind in options.only) < MIN_PROGRESS)

@@ -326,7 +326,7 @@ class Learner:
 
     def _clipping_correction(self, norm: Tensor) -> float:
         num_learners = self.schedule.num_clipped_together
-        if num_learners == 1:
+        if not self._clipping.begin_step(num_learners):
             return 1.0
         return float(self._clipping.correction(norm, 1.0, num_learners, keeps_norm=self.schedule.keeps_gradient_norm))
 

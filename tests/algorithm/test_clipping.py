@@ -21,7 +21,7 @@ def clipped_norms(norms, num_learners, **options):
 def test_gradient_gets_the_factor_of_the_mean_of_independent_gradients(own_norm):
     gradients = torch.diag(torch.tensor([own_norm, 10.0, 10.0, 10.0]))
     expected = own_norm / float(gradients.mean(0).norm())
-    assert clipped_norms([10.0, 10.0, own_norm], 4)[-1] == pytest.approx(expected / 2)
+    assert clipped_norms([10.0, 10.0, own_norm], 4)[-1] == pytest.approx(expected)
     assert clipped_norms([10.0, 10.0, own_norm], 4, keeps_norm=False)[-1] == pytest.approx(expected)
 
 
@@ -36,7 +36,7 @@ def test_one_learner_clips_as_usual():
 
 @pytest.mark.parametrize("outlier", [math.nan, math.inf, 1e30])
 def test_outlier_does_not_affect_later_steps(outlier):
-    assert clipped_norms([outlier, 10.0, 10.0], 4)[-1] == pytest.approx(1)
+    assert clipped_norms([outlier, 10.0, 10.0], 4)[-1] == pytest.approx(2)
 
 
 @pytest.mark.parametrize("overflow", [math.nan, math.inf])
@@ -45,5 +45,12 @@ def test_overflows_at_the_start_are_ignored(overflow):
 
 
 @pytest.mark.parametrize("norm", [0.5, 2.0, 50.0])
-def test_typical_gradient_keeps_its_length_when_learners_join(norm):
-    assert clipped_norms([norm] * 3, 8) == clipped_norms([norm] * 3, 1)
+@pytest.mark.parametrize("counts", [(1, 8, 8, 2, 1), (8, 1, 1, 4)])
+def test_typical_gradient_keeps_its_length_when_learners_join_or_leave(norm, counts):
+    clipping = CombinedClipping()
+    factors = []
+    for count in counts:
+        is_corrected = clipping.begin_step(count)
+        factor = clipping.correction(torch.tensor(norm), 1.0, count, keeps_norm=count > 1) if is_corrected else 1
+        factors.append(float(factor))
+    assert factors == pytest.approx(factors[:1] * len(counts), rel=1e-3)

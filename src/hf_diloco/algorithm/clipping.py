@@ -8,8 +8,9 @@ median m of this learner's recent norms. With the script's limit c:
 
     N(n) = √(n² + (M - 1) m²) / M        g ← g · min(c / N(n), 1) · k
 
-The factor k gives a typical gradient the length min(m, c) that it has without other learners. Adam ignores a constant
-factor, but needs hundreds of steps to adjust to a new one, so without k its steps would grow when learners join.
+Adam ignores a constant factor, but needs hundreds of steps to adjust to a new one. When M changes, k therefore changes
+so that a typical gradient keeps its length. It then returns to 1, where a restarted learner begins, slowly enough for
+Adam to follow. It must not follow m, because that would hide from Adam that the gradients grow, and slow down GRPO.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import torch
 from torch import Tensor
 
 _NUM_RECENT = 15
+_RETURN_STEPS = 5000  # the time constant of k; that of Adam is usually 1,000 steps or less
 
 
 class CombinedClipping:
@@ -27,21 +29,38 @@ class CombinedClipping:
 
     def __init__(self) -> None:
         self._recent: deque[Tensor] = deque(maxlen=_NUM_RECENT)
+        self._num_learners: float | None = None  # at the previous step
+        self._scale: Tensor | None = None  # k, from its first use
+
+    def begin_step(self, num_learners: float) -> bool:
+        """Return whether this step needs a :meth:`correction`. A learner that has always been alone needs none."""
+        if num_learners > 1 or self._scale is not None:
+            return True
+        self._num_learners = 1
+        return False
 
     def correction(self, norm: Tensor, max_norm: float, num_learners: float, *, keeps_norm: bool = True) -> Tensor:
         """Record the norm of a gradient, and return the factor to apply after it has been clipped to ``max_norm``.
 
         Without ``keeps_norm``, k is 1 and an overflow counts as a norm of zero, as the `balanced` rule requires.
+        Once it has been set, it stays in effect.
         """
+        keeps_norm = keeps_norm or self._scale is not None
         own = norm.float().nan_to_num(nan=0.0, posinf=0.0)
         self._recent.append(norm.float() if keeps_norm else own)
         typical = _finite_median(torch.stack(tuple(self._recent)))
 
-        def factor(length: Tensor) -> Tensor:
+        def factor(length: Tensor, num_learners: float) -> Tensor:
             combined = torch.hypot(length, typical * (num_learners - 1) ** 0.5) / num_learners
             return length.clamp(min=max_norm) / combined.clamp(min=max_norm)
 
-        return factor(own) / factor(typical) if keeps_norm else factor(own)
+        if not keeps_norm:
+            return factor(own, num_learners)
+        self._scale = torch.ones_like(own) if self._scale is None else self._scale ** (1 - 1 / _RETURN_STEPS)
+        if self._num_learners is not None and self._num_learners != num_learners:
+            self._scale *= factor(typical, self._num_learners) / factor(typical, num_learners)
+        self._num_learners = num_learners
+        return factor(own, num_learners) * self._scale
 
 
 def _finite_median(norms: Tensor) -> Tensor:

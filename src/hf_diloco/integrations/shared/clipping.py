@@ -22,7 +22,7 @@ from hf_diloco.protocol.schedule import Schedule
 class GradientClipping:
     """Corrects the gradients after ``accelerator.clip_grad_norm_``. The norm that the script sees is unchanged.
 
-    This lengthens some gradients, so it is limited to optimizers whose step does not grow with them. DeepSpeed clips
+    This lengthens most gradients, so it is limited to optimizers whose step does not grow with them. DeepSpeed clips
     inside its own step, and leaves no gradients to correct.
 
     Args:
@@ -47,12 +47,14 @@ class GradientClipping:
         self, clip: Callable[..., Any], parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2
     ) -> Any:
         schedule = self._learner.schedule
-        if norm_type != 2 or not _is_corrected(schedule, max_norm):
+        if norm_type != 2 or not 0 < max_norm < math.inf:
             return clip(parameters, max_norm, norm_type)
         weights = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         norm = clip(weights, max_norm, norm_type)
         if isinstance(norm, Tensor) and weights:
-            _correct(weights, self._parts[id(weights[0])], _whole(norm), max_norm, schedule)
+            history = self._parts[id(weights[0])]
+            if history.begin_step(schedule.num_clipped_together):
+                _correct(weights, history, _whole(norm), max_norm, schedule)
         return norm
 
 
@@ -90,17 +92,14 @@ class TrainerClipping:
     def _training_step(self, training_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = training_step(*args, **kwargs)
         limit = self._args.max_grad_norm or 0.0
-        if self._gradient_state.sync_gradients and _is_corrected(self._learner.schedule, limit):
+        will_clip = self._gradient_state.sync_gradients and 0 < limit < math.inf
+        if will_clip and self._combined.begin_step(self._learner.schedule.num_clipped_together):
             self._max_norm, self._args.max_grad_norm = limit, math.inf
         return loss
 
     def _restore_limit(self) -> None:
         if self._max_norm is not None:
             self._args.max_grad_norm, self._max_norm = self._max_norm, None
-
-
-def _is_corrected(schedule: Schedule, max_norm: float) -> bool:
-    return schedule.num_clipped_together > 1 and 0 < max_norm < math.inf
 
 
 def _gradient_norm(weights: list[Tensor]) -> Tensor:
