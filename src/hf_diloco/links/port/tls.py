@@ -104,7 +104,8 @@ def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "
             raise
         raise MessageError(
             f"the TLS handshake with {where} failed ({error.strerror or error}). If the syncer was started with "
-            "--no-tls, copy its file `token` again: this auth token requires TLS."
+            "--no-tls, copy its file `token` again: this auth token requires TLS. Behind a tunnel, the syncer "
+            "may also be down."
         ) from error
 
 
