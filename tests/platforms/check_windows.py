@@ -30,14 +30,15 @@ def installed():
 @pytest.fixture
 def start(tmp_path):
     with contextlib.ExitStack() as stack:
-        stack.callback(wine.stop)
 
         def start(name, command, environment=None):
             process = Process(command, tmp_path / f"{name}.log", environment, directory=tmp_path)
             stack.callback(process.kill)
             return process
 
+        start("wineserver", ["wineserver", "--foreground", "--persistent"], wine.ENVIRONMENT)
         yield start
+        wine.stop()
 
 
 @pytest.mark.parametrize(
@@ -54,8 +55,8 @@ def test_command_works_or_says_that_it_needs_linux(start, arguments, code, text)
     wait_until(lambda: text in command.tail(20_000), text)
 
 
-@pytest.mark.parametrize("kind", ["trainer", "loop"])
-def test_learner_trains_beside_linux_and_reconnects(start, tmp_path, kind):
+@pytest.mark.parametrize(("kind", "query"), [("trainer", "status"), ("loop", "doctor")])
+def test_learner_trains_beside_linux_and_reconnects(start, tmp_path, kind, query):
     run = RunDirectory(tmp_path / "run")
     flags = [
         "--listen",
@@ -88,9 +89,8 @@ def test_learner_trains_beside_linux_and_reconnects(start, tmp_path, kind):
 
     try:
         wait_until(tokens_merged, "a merge of the Windows learner", SECONDS)
-        for name in ("status", "doctor"):
-            command = start(name, [*wine.PYTHON, *CLI, name, address], far)
-            assert command.wait(SECONDS) == 0, command.tail()
+        command = start(query, [*wine.PYTHON, *CLI, query, address], far)
+        assert command.wait(SECONDS) == 0, command.tail()
         merged_before, joins_before = tokens_merged(), num_joins()
         proxy.cut()
         wait_until(lambda: num_joins() > joins_before, "the new connection")

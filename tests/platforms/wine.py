@@ -37,8 +37,9 @@ def install() -> None:
     command = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--target", python / "Lib" / "site-packages"]
     command += ["--python-platform", "x86_64-pc-windows-msvc", "--python-version", VERSION]
     subprocess.run([*command, "-c", "constraints.txt", "-r", "pyproject.toml"], cwd=ROOT, check=True)
-    subprocess.run(["wine", "winecfg", "-v", "win10"], env=os.environ | ENVIRONMENT, check=True)
-    stop()
+    if not (CACHE / "prefix").exists():
+        subprocess.run(["wine", "winecfg", "-v", "win10"], env=os.environ | ENVIRONMENT, check=True)
+        stop()
     library = CACHE / "prefix/drive_c/windows/system32/bcryptprimitives.dll"
     if not library.exists():
         with tempfile.TemporaryDirectory() as directory:
