@@ -67,6 +67,10 @@ class Run(VirtualRun):
     def updates(self, who):
         return [merge | one for merge in self.merges for one in merge["participants"] if one["learner_id"] == who]
 
+    def updates_while_training(self, who):
+        """Omit a learner's last updates, which it sends without waiting for their turn."""
+        return [update for update in self.updates(who) if update["at_step"] < self.models[who].num_steps]
+
     def finish(self):
         """Run to the end, and check that every step was merged once."""
         self.run()
@@ -112,7 +116,7 @@ def test_link_that_slows_down_and_recovers_loses_no_tokens(links):
 def test_late_joiner_catches_up_on_a_slow_link():
     run = Run([1, 1, 700], total_steps=900, expected_learners=2)
     run.cut(2, 30)
-    *_, last = (update for update in run.finish().updates(2) if update["merged_at"] < 900)
+    *_, last = run.finish().updates_while_training(2)
     assert last["merged_at"] - last["anchor"][1] < 100
 
 
@@ -127,7 +131,7 @@ def test_learner_that_cannot_follow_does_not_move_the_model_twice():
 
 @pytest.mark.parametrize(("link", "is_averaged"), [(180, False), (400, True)])
 def test_update_that_spans_three_merges_is_averaged_in(link, is_averaged):
-    updates = Run([1, 1, link], 240, sync_every=24).finish().updates(2)
+    updates = Run([1, 1, link], 240, sync_every=24).finish().updates_while_training(2)
     steady = [update for update in updates if 100 < update["merged_at"] < 240]
     assert {update["diverged_at"] is not None for update in steady} == {is_averaged}
     assert statistics.median(update["shares"][2] for update in steady) == pytest.approx(is_averaged / 3, abs=0.1)

@@ -22,12 +22,15 @@ def step_by_epochs(
 ) -> int:
     """Return the step of a scheduler that was built for reading ``limit`` positions in the batches of ``own``.
 
-    The only learner of a run is sent no progress. It uses ``num_read``, and so has exactly the rates of plain training.
+    With one dataset, the rate follows ``num_read``, as the script's epoch does. The schedule's progress is then only a
+    lower bound after a pause.
     """
-    step = own.steps_until(round(schedule.progress * limit) or num_read)
-    total = own.steps_until(limit)
-    if schedule.progress or global_step < step:  # the only learner repeats the rates of the steps that it has lost
-        step = _with_phases(step, total, schedule, global_step, phases)
+    position = round(schedule.progress * limit)
+    if schedule.num_datasets <= 1:
+        position = max(position, num_read)
+    step, total = own.steps_until(position), own.steps_until(limit)
+    if schedule.num_datasets or global_step < step:  # the only learner repeats the rates of the steps that it has lost
+        step = _with_phases(step, total, schedule._replace(progress=position / limit), global_step, phases)
     return max(min(step, total - 1), 0)
 
 

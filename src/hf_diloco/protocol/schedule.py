@@ -38,6 +38,7 @@ class Schedule(NamedTuple):
     min_global_step: float = 0.0  # that the run reached while this learner paused
     steps_set_back: float = 0.0  # in total, because this process trained them while it was cut off from the run
     decay_share: float = 0.0  # of the run, which `TrainingSpec.decay_steps` take
+    num_datasets: float = 0.0  # in a run by epochs that has several learners
     keeps_gradient_norm: float = 0.0  # 0 or 1, because ranks share a schedule as floats; see algorithm/clipping.py
 
     @property

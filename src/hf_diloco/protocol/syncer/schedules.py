@@ -99,6 +99,7 @@ class Schedules:
             progress=run.progress,
             progress_per_step=run.progress_per_step,
             decay_share=run.decay_share,
+            num_datasets=run.num_datasets,
             rate_factor=adaptation.rate_factor * config.lr_scale,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),

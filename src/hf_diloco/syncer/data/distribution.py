@@ -228,6 +228,11 @@ class Distribution:
         return first is not None and second is not None and first.dataset == second.dataset
 
     @property
+    def num_datasets(self) -> int:
+        """The number of different datasets that the learners read."""
+        return len(self._ledger.state.datasets)
+
+    @property
     def num_readers(self) -> int:
         """The number of learners that have joined with a dataset."""
         return len(self._ledger.state.readers)

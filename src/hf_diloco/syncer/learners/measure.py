@@ -50,17 +50,21 @@ class Measure:
         if self._run_spec.length.unit is Unit.TOKENS:
             self._max_tokens = min(self._max_tokens + _CATCH_UP_FACTOR * num_tokens, self._num_tokens(now))
 
-    def position(self, working: list[Member], step_seconds: float, now: float) -> Schedule:
+    def position(self, working: list[Member], step_seconds: float, now: float, *, is_paused: bool = False) -> Schedule:
         """Return the progress to send to a learner with the given step time. It has none if it can count by itself."""
         unit = self._run_spec.length.unit
         if unit is Unit.STEPS or (unit is Unit.EPOCHS and self._data.num_readers < 2):
             return Schedule()
+        # Until a speed is known, the decay has not begun.
+        decay_share = (self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0
+        num_datasets = self._data.num_datasets if unit is Unit.EPOCHS else 0
+        position = Schedule(decay_share=decay_share, num_datasets=float(num_datasets))
+        if num_datasets == 1:  # each lease has the exact count, so nothing is extrapolated
+            return position._replace(progress=self.share(now)) if is_paused else position
         # A schedule by epochs pauses instead of going back, so it must not run ahead after a slow first step.
         max_steps = 1 if unit is Unit.EPOCHS else math.inf
         per_step = sum(self.share_of_step(one) * min(step_seconds / one.step_seconds, max_steps) for one in working)
-        # Until a speed is known, the decay has not begun.
-        decay_share = (self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0
-        return Schedule(progress=self.share(now), progress_per_step=per_step, decay_share=decay_share)
+        return position._replace(progress=self.share(now), progress_per_step=per_step)
 
     def estimate(self, working: list[Member], now: float) -> None:
         """Update the last step, and the beginning of the final decay, from the current speed of the learners."""

@@ -13,7 +13,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import FINISHED, Connection, Event, Instruction
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Event, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
@@ -60,6 +60,7 @@ class SharedProgress:
         self._deliveries = Deliveries(run_spec, rounds, self._measure, data, links, tape)
         self._missed_stop = set(missed_stop)
         self._reviewed_at = -math.inf  # the last report of training
+        self._had_ended = rounds.phase is not RunPhase.TRAINING  # under an earlier syncer
         self._apart: set[int] = set()  # before their current connection
         self._reported_tokens: dict[int, int] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
@@ -225,7 +226,8 @@ class SharedProgress:
         """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""
         for member in self._schedules.take_paused(self.share(now), now):
             working = self._rounds.members.working if member.steps else []
-            position = self._measure.position(working, member.step_seconds, now)
+            is_paused = member.steps > 0 and member.activity is Activity.ACTIVE  # the others get a lease first
+            position = self._measure.position(working, member.step_seconds, now, is_paused=is_paused)
             merged_at = max(version.outer_step for version in self._rounds.current) if member.steps else 0
             if position.progress or merged_at:
                 self._send(member.learner_id, self._schedules.announce(member, position, merged_at))
@@ -236,6 +238,8 @@ class SharedProgress:
         The final merges are numbered after the last step. If the latest checkpoint already has their number, the run
         ends there, because the final checkpoint must not sort before another.
         """
+        if self._had_ended:
+            return
         unit, outer_step = self._run_spec.length.unit, self._rounds.outer_step
         has_epochs = unit is Unit.EPOCHS and not any(one.num_unread for one in self._data.coverage())
         if has_epochs or (unit is Unit.TOKENS and self.share(time.monotonic()) >= 1 - LENGTH_TOLERANCE):
