@@ -20,6 +20,8 @@ from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
 from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.link_policy import relative_size
+from hf_diloco.protocol.syncer.member_states import FINISHED
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror
@@ -151,7 +153,7 @@ class Syncer:
             self.mirror.announce()
             if self.phase is Phase.RESTORING:
                 self._resume()
-            self._serve(self._has_final_model)
+            self._serve(self._may_export)
             if self._stopping.is_set():
                 self._handle_backlog()
             if self.phase is Phase.RUNNING:
@@ -273,6 +275,14 @@ class Syncer:
 
     def _has_final_model(self) -> bool:
         return self.phase is Phase.RUNNING and self._run.rounds.phase is RunPhase.FINISHED
+
+    def _may_export(self) -> bool:
+        """Return whether the model is final. The export blocks this thread, so fast links are served first."""
+        if not self._has_final_model():
+            return False
+        rounds = self._run.rounds
+        waiting = [member for member in rounds.present(time.monotonic()) if member.activity in FINISHED]
+        return all(not rounds.traffic.download_fits(member, relative_size("fp32")) for member in waiting)
 
     def _has_served_learners(self) -> bool:
         if not self._has_final_model():
