@@ -264,3 +264,16 @@ def test_idle_loop_exits_unless_it_has_a_reason_to_continue(run, start, scripted
         while len(slow.rates) < 18:
             train(slow, 18)
     assert len(slow.rates) == (18 if reason else 5)
+
+
+@pytest.mark.parametrize("saves_at_end", [False, True])
+def test_script_that_misses_the_final_model_is_told(run, start, scripted, tmp_path, capsys, saves_at_end):
+    loop = start(run())
+    train(loop, 18)
+    loop.accelerator.save_model(loop.model, tmp_path / "out")
+    while len(loop.rates) < 18:
+        train(loop, 18)
+    if saves_at_end:
+        loop.accelerator.save_model(loop.model, tmp_path / "out")
+    attached.loop_of(loop.accelerator).training.after_script()
+    assert ("last known save was after 6 of its 18 steps" in capsys.readouterr().err) != saves_at_end

@@ -127,6 +127,7 @@ class AttachedTraining:
         self._depth = 0  # nesting depth of backward and step calls
         self._num_passes = 0
         self._num_trained = 0  # updates that this process has contributed to the run
+        self._saved_after = 0  # this many of them, if the script's last save was during the run
         self._num_missed = member.learner.global_step if loaded is None else 0  # steps of the run
         self._num_batches = 0  # of the current update
         self._num_unscheduled = 0  # batches in the update not yet reported to the schedule
@@ -266,8 +267,14 @@ class AttachedTraining:
 
     def after_script(self) -> None:
         """Record that the script has ended without an error."""
-        if self._after_run is not None:
-            self._after_run.after_script()
+        if self._after_run is None:
+            return
+        self._after_run.after_script()
+        if self._saved_after and self._accelerator.is_main_process:
+            say(
+                f"the script's last known save was after {self._saved_after} of its {self._num_trained} steps, before "
+                "the final merges. The final model is in RUN_DIR/model."
+            )
 
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
@@ -276,6 +283,7 @@ class AttachedTraining:
 
     def _before_save(self) -> None:
         self._release_step()
+        self._saved_after = self._num_trained if self._after_run is None else 0
         if self._after_run is not None:
             self._after_run.has_saved = self.member.holds_global
 
