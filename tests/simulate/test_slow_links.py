@@ -134,7 +134,7 @@ def test_update_that_spans_three_merges_is_averaged_in(link, is_averaged):
     updates = Run([1, 1, link], 240, sync_every=24).finish().updates_while_training(2)
     steady = [update for update in updates if 100 < update["merged_at"] < 240]
     assert {update["diverged_at"] is not None for update in steady} == {is_averaged}
-    assert statistics.median(update["shares"][2] for update in steady) == pytest.approx(is_averaged / 3, abs=0.1)
+    assert all(update["shares"][2] == pytest.approx(is_averaged / 3, abs=0.1) for update in steady)
 
 
 @pytest.mark.parametrize("link", [180, 900])

@@ -48,7 +48,7 @@ class Deliveries:
             seconds *= 2
         work = self._work_left(member, now) - self._work_within(seconds, quicker)
         step_seconds = member.step_seconds if member.steps else self._rounds.traffic.step_seconds
-        return work / sum(map(self._measure.share_per_second, [member, *quicker])) / step_seconds
+        return work / self._combined([self._measure.share_per_second(one) for one in (member, *quicker)]) / step_seconds
 
     def review(self, member: Member, now: float) -> None:
         """Decide whether a learner is too late, and tell both terminals if it cannot help."""
@@ -111,6 +111,10 @@ class Deliveries:
         amounts = [
             self._measure.share_per_second(one) * max(seconds - self._delivery_seconds(one), 0) for one in members
         ]
+        return self._combined(amounts)
+
+    def _combined(self, amounts: list[float]) -> float:
+        """Return how far learners advance the run together. A run by steps follows the fastest."""
         return max(amounts) if self._run_spec.length.unit is Unit.STEPS else sum(amounts)
 
 
