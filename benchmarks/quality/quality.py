@@ -91,11 +91,9 @@ TABLES = {
         Row("16 experts", Setup("experts"), max_change=0.03),
         Row("Two sites with English, two with code", Setup("sites"), max_change=0.03),
         Row("Three learners join halfway", Setup("bpe", num_late=3), max_change=0.03),
-    ],
-    "sizes": [
-        Row("10,000 parameters", Setup("size_10k"), max_change=0.01),
-        Row("27,000 parameters", Setup("size_27k"), max_change=0.01),
-        Row("107,000 parameters", Setup("size_107k"), max_change=0.01, max_seeds=1),
+        Row("10,000 parameters in layers, 20 tokens each", Setup("size_10k"), max_change=0.01),
+        Row("27,000 parameters in layers, 20 tokens each", Setup("size_27k"), max_change=0.01),
+        Row("107,000 parameters in layers, 20 tokens each", Setup("size_107k"), max_change=0.01, max_seeds=1),
     ],
     "recipes": [
         _recipe(preset="paper"),
