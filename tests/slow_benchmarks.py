@@ -192,3 +192,7 @@ def test_slow_learner_benchmark_runs(tmp_path):
     output = run_benchmark("slow_learner.py new --steps 200", tmp_path, may_miss_target=True)
     for learner_id in range(3):
         assert figures(output, rf"learner {learner_id}: \d+ steps, #% of the tokens merged")[0] >= 97
+
+
+def test_long_apart_benchmark_runs(tmp_path):
+    assert re.search(r"\| \d\.\d{3} \|", run_benchmark("long_apart.py", tmp_path))

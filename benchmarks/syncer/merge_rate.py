@@ -203,7 +203,9 @@ class Work:
         else:
             own = codec.encode(self.anchor, self.wire_format, minus=self.live)
         arrival = SimpleNamespace(
-            publication=SimpleNamespace(base=Version(1, 0), wire_format=self.wire_format, digest=self.digest),
+            publication=SimpleNamespace(
+                base=Version(1, 0), is_difference=True, wire_format=self.wire_format, digest=self.digest
+            ),
             anchor=self.anchor,
             merged=SimpleNamespace(payload=own, update=SimpleNamespace(wire_format=self.wire_format)),
         )

@@ -91,7 +91,8 @@ def test_printed_join_command_trains_an_unmodified_script(start, tmp_path):
     assert "attached DiLoCoCallback" in learner.log.read_text()
     assert re.search(
         r"The run has finished after [\d:]+: global step 8 of 8\n"
-        r"Trained on [\d,]+ tokens in \d+ examples; last training loss \d.*\n.* merges.*\nThe global model is in",
+        r"Trained on [\d,]+ tokens in \d+ examples; last training loss \d.*\n"
+        r"Learner 0 spent .* finishing\n.* merges.*\nThe global model is in",
         syncer.tail(),
     ), syncer.tail()
     assert "This learner is done." in learner.tail()
