@@ -322,7 +322,7 @@ class Ledger:
     @property
     def tokens(self) -> Tokens:
         """What became of the tokens in all accounts."""
-        merged = self.tokens_merged
+        merged = sum(sum(account.merged.values()) for account in self.accounts.values())  # a fork adds up any rounding
         trained = sum(account.tokens_trained for account in self.accounts.values())
         lost = sum(account.tokens_lost for account in self.accounts.values())
         return Tokens(merged, max(trained - merged - lost, 0), lost)
