@@ -1,6 +1,7 @@
 """Smoke tests for benchmarks that are too slow for CI. Run them with `make test-extra SUITE=benchmarks`."""
 
 import math
+import re
 
 import pytest
 from benchmark_runs import BENCHMARKS, figures, run_benchmark
