@@ -70,6 +70,13 @@ def test_late_learner_trains_after_one_small_download_and_does_not_delay_the_mod
     assert times.exited_at - run.saved_at < 260 / 2
 
 
+def test_link_that_is_still_being_measured_gets_no_large_download():
+    run = Run(260, joins_at=0, expected_learners=2)
+    run.finish()
+    assert run.processes[0].milestones.first_step_at < 1
+    assert run.downloads[NUM_FRAGMENTS : 2 * NUM_FRAGMENTS] == [("int2", True)] * NUM_FRAGMENTS
+
+
 @pytest.mark.parametrize(("joins_at", "first"), [(80, "int4"), (125, "int8")])
 def test_long_difference_is_rounded_finely(joins_at, first):
     run = Run(30, joins_at, sync_every=24)

@@ -67,10 +67,10 @@ class Downloads:
         may_hold_base = held.version is None and allows_lagging(self._config) and self._traffic.model_bytes > 0
         if not held.was_offered and (previous is None or may_hold_base):
             return replace(exact, is_offer=True)
+        if member.upload_meter.is_probing:  # a download in the wrong format could block its link for long
+            return None
         if held.accepts_difference(previous) and self._traffic.keeps_up(member) and not is_final:
             return exact
-        if member.upload_meter.is_probing:
-            return None
         if not self._traffic.has_slow_download(member):
             return exact
         if not is_final and not self._traffic.is_download_free(member):
@@ -108,7 +108,7 @@ class Downloads:
                 old.append(member.learner_id)
                 continue
             will_download = member.learner_id in in_step and self._traffic.keeps_up(member)
-            if self._traffic.has_slow_download(member) and not will_download:
+            if member.upload_meter.is_probing or (self._traffic.has_slow_download(member) and not will_download):
                 new.append(member.learner_id)
         return KeptCopies(tuple(new), tuple(old))
 

@@ -80,7 +80,8 @@ class Deliveries:
             settled_steps = max(min(held.merged_steps for held in member.fragments), member.discarded_steps)
             work += max(member.steps - settled_steps, 0) * self._measure.share_of_step(member)
             if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
-                seconds = (len(member.to_merge) - 1) * self._rounds.traffic.upload_seconds(member)
+                num_left = sum(member.fragments[index].merged_steps < member.steps for index in member.to_merge)
+                seconds = (num_left - 1) * self._rounds.traffic.upload_seconds(member)
         return self._work_within(seconds, quicker) > work
 
     def _quicker(self, member: Member, now: float) -> list[Member]:
