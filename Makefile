@@ -38,7 +38,7 @@ test: $(STAMP)  ## the quick tests
 
 test-long: $(STAMP) loader-libraries  ## what is too long for `make test`
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
-	$(RUN) pytest -m "long and not alone" -n 2 --dist worksteal
+	$(RUN) pytest -m "long and not alone" -n 3 --dist worksteal
 	$(RUN) pytest -m "long and alone"
 
 test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
