@@ -240,13 +240,22 @@ class LocalFragment:
     def _is_long(self, num_steps: int, sync_every: int) -> bool:
         return num_steps > _DIVERGED_INTERVALS * max(sync_every, self.interval_steps, _MIN_INTERVAL_STEPS)
 
+    @property
+    def _is_distance_in_transit(self) -> bool:
+        """Whether a diverged update was sent, and the pending global update does not include it yet.
+
+        The model then has to move with its anchor. Otherwise, applying that update's merge would undo those in between.
+        """
+        assert self.arrival is not None
+        return self.arrival.merged is None and self.shipped is not None and self.shipped.update.diverged_at is not None
+
     def keeps_local(self, steps: int, sync_every: int) -> bool:
         """Return whether the pending global update must leave the model as it is, because the two have diverged."""
         assert self.arrival is not None
         if self.arrival.publication.keeps_local is not None:
             return self.arrival.publication.keeps_local
         if self.diverged_at is None or self.arrival.merged is None:
-            return self.diverged_at is not None
+            return self.diverged_at is not None and not self._is_distance_in_transit
         merged = self.arrival.merged.update
         if merged.diverged_at is None:  # it was sent before the connection failed
             return steps > merged.at_step
@@ -259,7 +268,7 @@ class LocalFragment:
         if self.version is None or self.arrival.publication.version.outer_step != self.version.outer_step:
             self.interval_steps = steps - self.changed_at
             self.changed_at = steps
-        if not keeps_local:
+        if not keeps_local and not self._is_distance_in_transit:
             self.diverged_at = None
 
     def take(self, *, discards_progress: bool) -> AppliedVersion:
