@@ -62,13 +62,15 @@ def test_released_modules_still_exist(interface):
     assert [name for name in interface.get("modules", "").split() if importlib.util.find_spec(name) is None] == []
 
 
-def test_released_names_import_or_are_listed_as_removed(release, interface):
+@pytest.mark.parametrize("needs_ray", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_released_names_import_or_are_listed_as_removed(release, interface, needs_ray):
     # Modules that were added after 0.5.0 are internal.
     public = json.loads((FIXTURES / "b0a7560" / "interface.json").read_text())["definitions"].keys()
     is_early = RELEASES.index(release) < RELEASES.index("b0a7560")
     missing = {
         f"{module}.{name}"
         for module, names in interface.get("definitions", {}).items()
+        if module.startswith("launcher.ray") == needs_ray
         for name in names.split()
         if (is_early or module in public) and not hasattr(importlib.import_module(f"hf_diloco.{module}"), name)
     }
