@@ -82,6 +82,17 @@ def test_learner_uploads_what_the_syncer_lacks_and_says_why(tmp_path, monkeypatc
     assert num_bytes == 4 * num_values
 
 
+@fast
+@pytest.mark.parametrize("has_safetensors", [False, True])
+def test_upload_of_a_pickled_model_is_explained(tmp_path, monkeypatch, caplog, has_safetensors):
+    model = pretrained(tmp_path / "base")
+    torch.save(model.state_dict(), tmp_path / "base/pytorch_model.bin")
+    if not has_safetensors:
+        (tmp_path / "base/model.safetensors").unlink()
+    assert uploaded_bytes(tmp_path, monkeypatch, model) == (0 if has_safetensors else 4 * 59)
+    assert ("reads only safetensors" in caplog.text) != has_safetensors
+
+
 def offer_from_other_host(name, cache, monkeypatch):
     """Describe a cached model, and then move the cache to `moved`, so that its paths no longer exist."""
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(cache))

@@ -222,6 +222,14 @@ def supply(
         upload.send(_offer(fragments, parameters), _EMPTY)
         return
     logger.info("[learner %d] sending the initial parameters", learner_id)
+    base = base_name(parameters.model)
+    if base_files(base, "pytorch_model*.bin") and not base_files(base):
+        logger.warning(
+            "[learner %d] The syncer reads only safetensors files, and %r has none, so this learner uploads the "
+            "weights that the run needs. To avoid that, convert the model with save_pretrained().",
+            learner_id,
+            base,
+        )
     omitted = set(request.omitted)
     for fragment, values in fragments:
         upload.send(*fragment_upload(fragment, values, omitted))

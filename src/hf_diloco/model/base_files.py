@@ -29,13 +29,13 @@ def base_name(model: nn.Module) -> str:
     return str(next(filter(None, names), ""))
 
 
-def base_files(name: str) -> list[Path]:
-    """Return the safetensors files in a directory, or in the cached revisions of a Hub model."""
+def base_files(name: str, pattern: str = "*.safetensors") -> list[Path]:
+    """Return the weight files in a directory, or in the cached revisions of a Hub model."""
     if not name:
         return []
     snapshots = Path(constants.HF_HUB_CACHE, f"models--{name.replace('/', '--')}", "snapshots")
     try:
-        paths = Path(name).glob("*.safetensors") if Path(name).is_dir() else snapshots.glob("*/*.safetensors")
+        paths = Path(name).glob(pattern) if Path(name).is_dir() else snapshots.glob(f"*/{pattern}")
         return sorted(path.absolute() for path in paths)
     except OSError:
         return []
