@@ -24,6 +24,7 @@ from hf_diloco.learner.exchange import Exchange
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.syncer import service
 from hf_diloco.syncer.pump import EventPump
 
 pytestmark = pytest.mark.fast
@@ -56,6 +57,20 @@ def test_all_learners_finish_with_the_global_model(tmp_path: Path, wire_format: 
     if on_arrival == "carry":
         for row in world.accounts().values():
             assert row["tokens_merged"] == row["tokens_trained"], row
+
+
+def test_learners_finish_while_the_model_is_exported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    export_model = service.export_model
+
+    def export_after_goodbye(*args: Any) -> str | None:
+        wait_until(lambda: world.tape("leave"), "the learner's goodbye")
+        return export_model(*args)
+
+    monkeypatch.setattr(service, "export_model", export_after_goodbye)
+    world = World(tmp_path)
+    world.start(train, world, 0, steps=3)
+    world.join()
+    assert len(list(tmp_path.rglob("model/model.safetensors"))) == 1
 
 
 @pytest.mark.parametrize("seed", range(4))

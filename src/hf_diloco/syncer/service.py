@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 from torch import Tensor
@@ -20,8 +21,7 @@ from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
 from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.link_policy import relative_size
-from hf_diloco.protocol.syncer.member_states import FINISHED
+from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror
@@ -31,7 +31,7 @@ from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.storage.status_file import write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
-from hf_diloco.syncer.export.model_directory import export_model, run_facts
+from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
 from hf_diloco.syncer.history.extension import is_longer, longer_spec
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error
@@ -115,6 +115,7 @@ class Syncer:
         self._shards: RemoteShards | None = None  # set by `run`
         self._status_at = 0.0
         self._load = ProcessLoad()
+        self._exporter = ThreadPoolExecutor(1, "hf-diloco export")
         self._run: RunCoordinator  # exists in the phase RUNNING
 
     def run(self, leave_model: Callable[[], None] | None = None) -> None:
@@ -153,7 +154,10 @@ class Syncer:
             self.mirror.announce()
             if self.phase is Phase.RESTORING:
                 self._resume()
-            self._serve(self._may_export)
+            self._serve(self._is_ending)
+            if self._is_ending():  # not earlier, because the imports take memory
+                self._exporter.submit(prepare_export, self._run.initial_model.files)
+            self._serve(self._has_final_model)
             if self._stopping.is_set():
                 self._handle_backlog()
             if self.phase is Phase.RUNNING:
@@ -180,6 +184,7 @@ class Syncer:
             # A stop after the final checkpoint also exits with 0, so no later syncer would upload the model.
             self._finish_mirror(has_ended=has_ended or self._has_final_model())
         finally:
+            self._exporter.shutdown()
             if self.phase is Phase.RUNNING:
                 self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
@@ -248,6 +253,7 @@ class Syncer:
         )
 
     def _export(self) -> None:
+        """Write the model in another thread, and meanwhile serve the final parameters."""
         ledger = self._run.ledger
         facts = run_facts(
             self._run.run_spec.config,
@@ -261,13 +267,17 @@ class Syncer:
         self._run.close()
         self._run.state.release_optimizer()
         initial_model = self._run.initial_model
-        if notice := export_model(
+        export = self._exporter.submit(
+            export_model,
             self._run.checkpointer.published(),
             initial_model.constants,
             initial_model.files,
             self._directory.model,
             facts,
-        ):
+        )
+        self._serve(lambda: export.done() or self._is_over())
+        wait([export])
+        if notice := export.result():
             self._tape.warn(notice)
 
     def _is_over(self) -> bool:
@@ -276,13 +286,13 @@ class Syncer:
     def _has_final_model(self) -> bool:
         return self.phase is Phase.RUNNING and self._run.rounds.phase is RunPhase.FINISHED
 
-    def _may_export(self) -> bool:
-        """Return whether the model is final. The export blocks this thread, so fast links are served first."""
-        if not self._has_final_model():
+    def _is_ending(self) -> bool:
+        """Return whether the last updates are on their way, or have been merged."""
+        if self.phase is not Phase.RUNNING:
             return False
         rounds = self._run.rounds
-        waiting = [member for member in rounds.present(time.monotonic()) if member.activity in FINISHED]
-        return all(not rounds.traffic.download_fits(member, relative_size("fp32")) for member in waiting)
+        has_stopped = any(one.can_help and one.activity is not Activity.ACTIVE for one in rounds.members.present)
+        return has_stopped or rounds.phase is not RunPhase.TRAINING
 
     def _has_served_learners(self) -> bool:
         if not self._has_final_model():

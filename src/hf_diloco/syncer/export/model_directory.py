@@ -89,6 +89,13 @@ def export_model(
     return " ".join(filter(None, notices)) or None
 
 
+def prepare_export(files: Mapping[str, bytes]) -> None:
+    """Import the model's class ahead of :func:`export_model`, which would otherwise spend several seconds on that."""
+    if "config.json" in files and ModelNotes.of(files).adapter_names is None:
+        with contextlib.suppress(ValueError, _UnknownArchitectureError):  # the export reports these
+            _model_class(json.loads(files["config.json"]))
+
+
 def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
     """Export the model of a checkpoint. See :func:`export_model`."""
     facts = run_facts(
@@ -210,23 +217,28 @@ class _UnknownArchitectureError(Exception):
     """Raised when the tensors to export do not match any Transformers model class."""
 
 
-def _skeleton(config: dict[str, Any]) -> Any:
-    """Instantiate the model from ``config`` on the meta device."""
-    import torch
+def _model_class(config: dict[str, Any]) -> Any:
     import transformers
 
     architecture = (config.get("architectures") or ["none named in config.json"])[0]
     model_class = getattr(transformers, str(architecture), None)
     if not (isinstance(model_class, type) and issubclass(model_class, transformers.PreTrainedModel)):
         raise _UnknownArchitectureError(f"The architecture ({architecture}) is not a Transformers model class")
+    return model_class
+
+
+def _skeleton(config: dict[str, Any]) -> Any:
+    """Instantiate the model from ``config`` on the meta device."""
+    import torch
+
+    model_class = _model_class(config)
     try:
         with torch.device("meta"):
-            config_class: Any = model_class.config_class
-            skeleton = model_class(config_class.from_dict(config))
+            skeleton = model_class(model_class.config_class.from_dict(config))
         skeleton.tie_weights()  # some Transformers releases skip this on the meta device
         return skeleton
     except Exception as error:  # model code can raise anything, and the weights must still be saved
-        raise _UnknownArchitectureError(f"{architecture} cannot be built from config.json ({error})") from error
+        raise _UnknownArchitectureError(f"{model_class.__name__} cannot be built from config.json ({error})") from error
 
 
 def _match_skeleton(shapes: Shapes, skeleton: Any) -> dict[str, str]:
