@@ -39,13 +39,15 @@ class Deliveries:
 
     def steps_left(self, member: Member, now: float) -> float:
         """Return how many more steps a learner can take without delaying the end."""
-        quicker = [other for other in self._quicker(member, now) if other.activity is Activity.ACTIVE]
-        if not quicker:
-            return math.inf
-        # Its last updates queue behind one that is in transit.
-        seconds = self._delivery_seconds(member) + self._rounds.traffic.upload_seconds(member)
+        seconds = self._delivery_seconds(member)
         if member.activity is Activity.OUT_OF_DATA and member.steps:  # a few more steps would restart its delivery
             seconds *= 2
+        quicker = [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
+        if not quicker:
+            return math.inf
+        # The last updates of each learner queue behind one that is in transit.
+        upload_seconds = self._rounds.traffic.upload_seconds
+        seconds += upload_seconds(member) - min(map(upload_seconds, quicker))
         work = self._work_left(member, now) - self._work_within(seconds, quicker)
         step_seconds = member.step_seconds if member.steps else self._rounds.traffic.step_seconds
         return work / self._combined([self._measure.share_per_second(one) for one in (member, *quicker)]) / step_seconds
@@ -72,10 +74,11 @@ class Deliveries:
         self._links.send([member.learner_id], ms.Notice(text=text))
 
     def _is_too_late(self, member: Member, now: float) -> bool:
-        quicker = self._quicker(member, now)
+        seconds = self._delivery_seconds(member)
+        quicker = self._quicker(member, seconds, now)
         if not quicker:
             return False
-        seconds, work = self._delivery_seconds(member), self._work_left(member, now)
+        work = self._work_left(member, now)
         if member.can_help and member.steps:
             settled_steps = max(min(held.merged_steps for held in member.fragments), member.discarded_steps)
             work += max(member.steps - settled_steps, 0) * self._measure.share_of_step(member)
@@ -84,16 +87,16 @@ class Deliveries:
                 seconds = (num_left - 1) * self._rounds.traffic.upload_seconds(member)
         return self._work_within(seconds, quicker) > work
 
-    def _quicker(self, member: Member, now: float) -> list[Member]:
-        """Return the learners that could do the work of ``member`` and deliver it sooner, if they are a quorum."""
+    def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
+        """Return the others that could deliver the work of ``member`` in under ``seconds``, if they are a quorum."""
         config, unit = self._run_spec.config, self._run_spec.length.unit
-        seconds = self._delivery_seconds(member) - config.overlap_steps * self._rounds.traffic.step_seconds
+        seconds -= config.overlap_steps * self._rounds.traffic.step_seconds
         if seconds <= 0 or not accepts_late_updates(config):
             return []
         quicker = [
             other
             for other in self._rounds.members.connected()
-            if _takes_work(other, now) and self._delivery_seconds(other) < seconds
+            if other is not member and _takes_work(other, now) and self._delivery_seconds(other) < seconds
         ]
         if unit is Unit.EPOCHS:
             quicker = [other for other in quicker if self._data.is_shared(member, other)]
