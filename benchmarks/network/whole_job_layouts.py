@@ -35,6 +35,7 @@ LAYOUTS = {
     "homes": Layout((0, 30), is_syncer_at_home=True),
     "together": Layout((0, 0), is_syncer_at_home=True, waits_for_all=True),
     "four": Layout((0, 30, 60, 90), preemption=Preemption(1 / 8, notice_steps=10, away_steps=30), num_steps=2400),
+    "single": Layout((0,)),
 }
 
 

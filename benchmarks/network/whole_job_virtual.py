@@ -3,11 +3,13 @@
 The time runs from the first call of `train()` until the syncer has saved the model, and is counted in steps. A home
 link uploads the model in bf16 in `--upload-steps`, and downloads five times as fast. The default is like 1 B parameters
 at 20 Mbit/s with steps of 3 s. Every host has the base model, and a restarted learner holds it again.
+Virtual learners send no heartbeats, so one that is still downloading long after the end is given up and never returns.
 
     cloud     the syncer has a fast link, and two learners are at home
     homes     the syncer runs beside the first learner, and the second starts 30 steps later in another home
     together  the same, but both start at once, with --expected-learners 2
     four      like cloud, with four learners that start 30 steps apart, of which the last is preempted and returns
+    single    like cloud, with one learner, which shows what the second one adds
 
 By default, the learners hold a stand-in model, and only the time is measured. With `--sft` they fine-tune the small
 Llama of the quality benchmark, which needs `apt-get install dict-gcide`. *Progress* is the fall of the saved model's
@@ -148,7 +150,7 @@ def print_jobs(name: str, arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("layouts", nargs="*", default=list(LAYOUTS))
+    parser.add_argument("layouts", nargs="*", default=["cloud", "homes", "together", "four"])
     parser.add_argument("--steps", nargs="+", type=int, help="that one machine needs")
     parser.add_argument("--upload-steps", nargs="+", type=float)
     parser.add_argument("--grid", action="store_true", help="print a table of job lengths by links")

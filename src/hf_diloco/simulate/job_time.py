@@ -32,7 +32,11 @@ def job_seconds(needs: Needs, site: Site, num_steps: int, *, is_syncer_at_home: 
     probe_steps = link.upload * NUM_PROBES * probe_bytes(num_parameters) / (2 * num_parameters)
     delivery_steps = link.upload * relative_size(upload.wire_format)
     merge_steps = num_fragments / needs.max_merges_per_second(site) / site.step_seconds
-    return (probe_steps + num_steps / site.num_learners + max(delivery_steps, merge_steps)) * site.step_seconds
+    training_steps = probe_steps + num_steps / site.num_learners
+    total_steps = training_steps + max(delivery_steps, merge_steps)
+    if is_syncer_at_home:  # the local learner does the work that the others would deliver too late
+        total_steps = min(total_steps, num_steps + merge_steps)
+    return total_steps * site.step_seconds
 
 
 def _link_to_home(needs: Needs, site: Site, num_remote: int) -> LinkSteps:
