@@ -18,6 +18,26 @@ def test_simulator_vs_paper_benchmark_runs(tmp_path):
     assert figures(output, "# of 60 cells within 15 %")[0] >= 50
 
 
+def test_learner_memory_benchmark_runs(tmp_path):
+    output = run_benchmark("learner_memory.py --millions 10 --step-seconds 0.05 --limit 100", tmp_path)
+    for phase in ("train", "evaluate", "finish"):
+        assert figures(output, f"{phase} # bytes per parameter")[0] > 4  # the fp32 anchor
+    assert figures(output, "^# merges")[0] >= 9  # one for each fragment of this model
+
+
+def test_plan_benchmark_runs(tmp_path):
+    output = run_benchmark("plan.py --layers 2 --steps 8 --step-seconds 0.3", tmp_path, may_miss_target=True)
+    for name in ("received", "sent", "syncer memory", "learner memory", "tape"):
+        planned, measured = figures(output, f"^{name} # #")
+        assert planned == pytest.approx(measured, rel=0.5), output
+
+
+def test_faulty_learner_benchmark_runs(tmp_path):
+    output = run_benchmark("faulty_learner.py --seeds 1 --steps 16 --fragments 2", tmp_path, may_miss_target=True)
+    assert figures(output, "^30x rate from the start: .* # exclusions; healthy") == [1]
+    assert figures(output, "^equal learners: loss #, # updates merged")[1] > 50
+
+
 def test_callback_overhead_benchmark_runs(tmp_path):
     output = run_benchmark("callback_overhead.py --steps 3", tmp_path, may_miss_target=True)
     assert figures(output, "3 steps, # merges")[0] >= 24

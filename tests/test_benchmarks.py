@@ -46,30 +46,10 @@ def test_large_model_benchmark_runs(tmp_path):
     assert min(new[1], resumed[1]) > 12
 
 
-def test_learner_memory_benchmark_runs(tmp_path):
-    output = run_benchmark("learner_memory.py --millions 10 --step-seconds 0.05 --limit 100", tmp_path)
-    for phase in ("train", "evaluate", "finish"):
-        assert figures(output, f"{phase} # bytes per parameter")[0] > 4  # the fp32 anchor
-    assert figures(output, "^# merges")[0] >= 9  # one for each fragment of this model
-
-
-def test_plan_benchmark_runs(tmp_path):
-    output = run_benchmark("plan.py --layers 2 --steps 8 --step-seconds 0.3", tmp_path, may_miss_target=True)
-    for name in ("received", "sent", "syncer memory", "learner memory", "tape"):
-        planned, measured = figures(output, f"^{name} # #")
-        assert planned == pytest.approx(measured, rel=0.5), output
-
-
 def test_frozen_digest_benchmark_runs(tmp_path):
     output = run_benchmark("frozen_digest.py --millions 4", tmp_path, may_miss_target=True)
     for dtype in ("bfloat16", "float32"):
         assert min(figures(output, f"{dtype}: # ns per parameter, # copies")) > 0
-
-
-def test_faulty_learner_benchmark_runs(tmp_path):
-    output = run_benchmark("faulty_learner.py --seeds 1 --steps 16 --fragments 2", tmp_path, may_miss_target=True)
-    assert figures(output, "^30x rate from the start: .* # exclusions; healthy") == [1]
-    assert figures(output, "^equal learners: loss #, # updates merged")[1] > 50
 
 
 @pytest.mark.parametrize("layout", ["cloud", "homes", "together"])
@@ -78,3 +58,13 @@ def test_two_homes_finish_sooner_than_one_machine_and_as_planned(layout, tmp_pat
     assert figures(output, "plan expects #") == pytest.approx(figures(output, "written at #"), rel=0.15)
     assert figures(output, "and # until every")[0] > 1.2
     assert 1.5 < figures(output, "The speedup is #,")[0] < 2
+
+
+def test_learners_with_nearly_equal_links_deliver_once_and_together(tmp_path):
+    output = run_benchmark("whole_job_virtual.py cloud --steps 200 --upload-steps 700", tmp_path)
+    assert figures(output, "written at #") == pytest.approx(figures(output, "plan expects #"), rel=0.05)
+
+
+def test_friend_that_would_deliver_too_late_delays_neither_the_model_nor_the_plan(tmp_path):
+    output = run_benchmark("whole_job_virtual.py homes --steps 200 --upload-steps 700", tmp_path)
+    assert figures(output, "written at #") + figures(output, "plan expects #") == pytest.approx([200, 200], rel=0.05)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import deepspeed_ops
 import torch
+import torch._inductor.config
 import torch.distributed as dist
 from accelerate import PartialState
 from accelerate.utils import DistributedType
@@ -129,6 +130,8 @@ def main() -> None:
         sharding |= {"fsdp": True, "fsdp_config": {"version": 2, "activation_checkpointing": True}}
     elif options.kind == "compile":
         sharding |= {"torch_compile": True}
+        # Probing for vector instructions and compiling their headers would take most of the test's time.
+        torch._inductor.config.cpp.vec_isa_ok = False
     elif options.kind.startswith("zero"):
         zero = use_deepspeed(int(options.kind[-1]))
         sharding = {"deepspeed": {**zero, "gradient_clipping": "auto"}}
