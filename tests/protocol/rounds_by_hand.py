@@ -80,7 +80,7 @@ class Syncer:
         return self.send(who, make_progress(g, steps, step_seconds, finished))
 
     def open_round(self, fragment):
-        return self.rounds.open_rounds[fragment].id
+        return self.rounds.open_rounds.opened[fragment].id
 
     def answer(self, who, round, fragment=0, steps=4, anchor=None, update_id=None):
         anchor = anchor or self.rounds.current[fragment]
@@ -88,7 +88,7 @@ class Syncer:
 
     def merge_all(self):
         """Complete all merges in progress."""
-        for round in list(self.rounds.open_rounds.values()):
+        for round in list(self.rounds.open_rounds.opened.values()):
             if not round.collecting:
                 self.actions = self.rounds.merged(round.id, self.now)
         return self
@@ -98,6 +98,11 @@ def asked(syncer):
     return [(ask.fragment_index, learner_ids) for learner_ids, ask in syncer.got(ms.Ask)]
 
 
+def unanswered(rounds, round):
+    """Return the learners that a round has asked and that have yet to answer."""
+    return sorted(who for who, one in rounds.members.items() if round.has_asked(one) and who not in round.answered)
+
+
 def at_first_round(num_learners=2, **settings):
     """Create a syncer that has requested fragment 0 from all learners at step 4, and return it with the round id."""
     syncer = Syncer(num_learners, **settings)
@@ -105,9 +110,9 @@ def at_first_round(num_learners=2, **settings):
     for who in range(1, num_learners):
         syncer.step(who, 4)
     syncer.step(0, 4)
-    round = syncer.rounds.open_rounds[0]
-    assert set(round.asked_at) == set(range(num_learners))
-    if 1 in syncer.rounds.open_rounds:  # not relevant to these tests
+    round = syncer.rounds.open_rounds.opened[0]
+    assert unanswered(syncer.rounds, round) == list(range(num_learners))
+    if 1 in syncer.rounds.open_rounds.opened:  # not relevant to these tests
         finish_round(syncer, 1, range(num_learners))
     return syncer, round.id
 

@@ -87,11 +87,11 @@ class Oracle:
         self._check_closing(actions)
         for action in actions:
             self._take_action(action)
-        for open_round in self.rounds.open_rounds.values():
+        for open_round in self.rounds.open_rounds.opened.values():
             if open_round.collecting:  # a final round may not have asked any learner yet
                 self._round(open_round.id, open_round.fragment_index)
-        assert len(self.rounds.open_rounds) <= MOST_OPEN_ROUNDS
-        assert {r.id for r in self.rounds.open_rounds.values() if r.collecting} == self.collecting.keys()
+        assert len(self.rounds.open_rounds.opened) <= MOST_OPEN_ROUNDS
+        assert {r.id for r in self.rounds.open_rounds.opened.values() if r.collecting} == self.collecting.keys()
 
     def _observe(self, who: int, message: ms.Message) -> bool:
         """Record a message, and return whether it is an update that the syncer must accept."""
@@ -195,7 +195,7 @@ class Oracle:
         if round.quorum_at is None and round.num_participants >= self._quorum():
             round.quorum_at = self.now
             slowest = max(self.learners[who].step_seconds for who in waiting)
-            open_round = self.rounds.open_rounds.get(round.fragment_index)
+            open_round = self.rounds.open_rounds.opened.get(round.fragment_index)
             if open_round is not None and open_round.id == round_id:
                 grace, most = open_round.grace_seconds, self.config.max_grace_seconds
                 assert min(slowest, most) <= grace <= most
@@ -214,7 +214,7 @@ class Oracle:
             case ms.Send(learner_ids, ms.Ask() as ask):
                 assert learner_ids
                 if ask.round not in self.known_rounds:
-                    final = self.rounds.open_rounds[ask.fragment_index].final
+                    final = self.rounds.open_rounds.opened[ask.fragment_index].final
                     assert final or len(learner_ids) >= self._quorum(), "opened for too few"
                     self.known_rounds.append(ask.round)
                 for who in learner_ids:
@@ -230,7 +230,7 @@ class Oracle:
             case DiscardRound():
                 self.participants.pop(action.round, None)
             case ms.Send(learner_ids, ms.Publication(fragment_index=index, base=base, version=version)):
-                open_round = self.rounds.open_rounds.get(index)
+                open_round = self.rounds.open_rounds.opened.get(index)
                 assert open_round is None or open_round.collecting, "a value that may have been replaced already"
                 for who in learner_ids:
                     seen = self.learners[who]
@@ -245,6 +245,6 @@ class Oracle:
 
     def _round(self, round_id: RoundId, fragment_index: int) -> ObservedRound:
         if round_id not in self.collecting:
-            final = self.rounds.open_rounds[fragment_index].final
+            final = self.rounds.open_rounds.opened[fragment_index].final
             self.collecting[round_id] = ObservedRound(fragment_index, final)
         return self.collecting[round_id]

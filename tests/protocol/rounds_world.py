@@ -104,7 +104,7 @@ class World:
         if not self.syncer.alive:
             return f"syncer {self.syncer.incarnation} is dead"
         states = {member.learner_id: member.state(self.now) for member in self.rounds.members.values()}
-        return f"t={self.rounds.outer_step} {states} open={self.rounds.open_rounds}"
+        return f"t={self.rounds.outer_step} {states} open={self.rounds.open_rounds.opened}"
 
     # Faults
 

@@ -1,7 +1,7 @@
 """Tests for opening, closing and merging rounds, and for handling invalid input."""
 
 import pytest
-from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress
+from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress, unanswered
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
@@ -41,7 +41,7 @@ def test_grace_window_starts_when_quorum_is_reached():
         assert not syncer.step(who, 5, step_seconds=seconds).got(MergeRound)  # one is not a quorum of two
     syncer.now = 30.0
     syncer.answer(1, round)
-    assert syncer.rounds.open_rounds[0].grace_seconds == 4.5
+    assert syncer.rounds.open_rounds.opened[0].grace_seconds == 4.5
     assert syncer.rounds.wake_at <= 34.5
     assert not syncer.tick(34.4).got(MergeRound)
     syncer.tick(34.5)
@@ -55,7 +55,7 @@ def test_grace_window_is_capped():
     syncer, round = at_first_round(2, max_grace_seconds=2.5)
     syncer.rounds.members[1].step_seconds = 300.0
     syncer.answer(0, round)
-    assert syncer.rounds.open_rounds[0].grace_seconds == 2.5
+    assert syncer.rounds.open_rounds.opened[0].grace_seconds == 2.5
 
 
 @pytest.mark.parametrize(("limit", "closes_at"), [(None, 8.0), (6.0, 6.0)])
@@ -63,7 +63,7 @@ def test_grace_window_lasts_while_earlier_updates_arrive(limit, closes_at):
     syncer, round = at_first_round(2, max_grace_seconds=limit)
     syncer.rounds.members[1].return_trip_seconds.value = 3.0
     syncer.answer(0, round)
-    assert syncer.rounds.open_rounds[0].grace_seconds == 4.0
+    assert syncer.rounds.open_rounds.opened[0].grace_seconds == 4.0
     syncer.now = 4.0
     syncer.answer(1, RoundId(1, 0), fragment=1)  # it was ahead in the learner's queue
     assert not syncer.got(MergeRound)
@@ -82,7 +82,7 @@ def test_only_permanent_departure_lowers_the_quorum():
 def test_departed_learner_update_counts_towards_quorum():
     syncer, round = at_first_round(3, min_quorum=2)
     syncer.answer(0, round).lose(0).answer(1, round)
-    assert syncer.rounds.open_rounds[0].quorum_at == 0.0
+    assert syncer.rounds.open_rounds.opened[0].quorum_at == 0.0
     (merge,) = syncer.tick(9.0).got(MergeRound)
     assert [who for who, _ in merge.participants] == [0, 1]
 
@@ -91,7 +91,7 @@ def test_round_without_quorum_is_discarded_after_timeout():
     syncer, round = at_first_round(2, min_quorum=2, link_timeout_seconds=10)
     syncer.answer(0, round).lose(1)
     assert syncer.rounds.wake_at == 10.0
-    assert round in [open_round.id for open_round in syncer.rounds.open_rounds.values()]
+    assert round in [open_round.id for open_round in syncer.rounds.open_rounds.opened.values()]
     assert syncer.tick(10.0).got(DiscardRound) == [DiscardRound(round)]
     assert syncer.got(ms.RoundClosed) == [Send((0,), ms.RoundClosed(round=round, fragment_index=0))]
     assert syncer.rounds.current[0] == FIRST
@@ -130,7 +130,7 @@ def test_quorum_includes_expected_learners_that_never_joined():
 def test_merges_do_not_wait_for_finished_learners():
     syncer = Syncer(2, min_quorum=2)
     syncer.step(0, 20, finished=True)
-    for fragment in list(syncer.rounds.open_rounds):
+    for fragment in list(syncer.rounds.open_rounds.opened):
         finish_round(syncer, fragment, [0, 1])
     syncer.step(1, 8)
     (merge,) = syncer.answer(0, syncer.open_round(0), steps=0).answer(1, syncer.open_round(0)).got(MergeRound)
@@ -140,10 +140,10 @@ def test_merges_do_not_wait_for_finished_learners():
 def test_empty_updates_do_not_count_towards_quorum():
     syncer, round = at_first_round(3, min_quorum=1)
     syncer.answer(0, round, steps=0)
-    assert syncer.rounds.open_rounds[0].quorum_at is None
+    assert syncer.rounds.open_rounds.opened[0].quorum_at is None
     assert not syncer.tick(20.0).got(MergeRound)
     syncer.answer(1, round)
-    assert syncer.rounds.open_rounds[0].quorum_at == 20.0
+    assert syncer.rounds.open_rounds.opened[0].quorum_at == 20.0
 
 
 def test_round_with_too_few_updates_is_discarded():
@@ -233,7 +233,7 @@ def test_no_update_is_requested_from_joining_learner():
 def test_no_update_is_requested_during_full_download():
     syncer = Syncer(2)
     syncer.send(1, ms.NeedFull(fragment_index=1)).step(0, 4)
-    assert set(syncer.rounds.open_rounds[0].asked_at) == {0}
+    assert unanswered(syncer.rounds, syncer.rounds.open_rounds.opened[0]) == [0]
     assert (0, (1,)) in asked(syncer.acknowledge(1, 1))
 
 
@@ -291,7 +291,7 @@ def test_no_update_is_requested_until_last_merge_is_applied():
     syncer, round = at_first_round(2, max_grace_seconds=0)
     syncer.answer(0, round).merge_all()  # learner 1 was late
     syncer.step(0, 8).step(1, 8)
-    assert (0, (1,)) in asked(syncer) or set(syncer.rounds.open_rounds[0].asked_at) == {1}
+    assert (0, (1,)) in asked(syncer) or unanswered(syncer.rounds, syncer.rounds.open_rounds.opened[0]) == [1]
     assert (0, (0,)) in asked(syncer.acknowledge(0, 0))
 
 
@@ -356,7 +356,7 @@ def test_overwrite_mode_rejects_outdated_updates():
     syncer.answer(1, newest, anchor=FIRST)
     assert syncer.got(RejectUpdate)
     assert not syncer.got(AcceptUpdate)
-    assert 1 in syncer.rounds.open_rounds[0].answered
+    assert 1 in syncer.rounds.open_rounds.opened[0].answered
     ((learner_ids, publication),) = syncer.got(ms.Publication)
     assert (learner_ids, publication.version, publication.base) == ((1,), Version(1, 8), None)
     assert 1 in {member.learner_id for member in syncer.rounds.present(0.0)}
@@ -393,7 +393,7 @@ def test_effective_interval_grows_when_rounds_fall_behind():
     for g in (4, 12, 20, 28, 36):  # the second step of each pair finds the round still open
         syncer.step(0, g).step(0, g + 4)
         finish_round(syncer, 0, [0])
-        if 0 in syncer.rounds.open_rounds:
+        if 0 in syncer.rounds.open_rounds.opened:
             finish_round(syncer, 0, [0], steps=0)
     assert syncer.rounds.effective_sync_every > 5
 
@@ -423,4 +423,4 @@ def test_zero_step_time_does_not_raise():
     syncer.now = 5.0
     syncer.answer(0, round).merge_all().acknowledge(0)
     syncer.step(0, 9, step_seconds=5e-324)
-    assert len(syncer.rounds.open_rounds) <= MOST_OPEN_ROUNDS
+    assert len(syncer.rounds.open_rounds.opened) <= MOST_OPEN_ROUNDS

@@ -1,7 +1,7 @@
 """Tests for how the syncer ends a run."""
 
 import pytest
-from rounds_by_hand import FIRST, Syncer, asked, finish_round
+from rounds_by_hand import FIRST, Syncer, asked, finish_round, unanswered
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.fast
 def drain(syncer, *who, steps=2):
     """Complete the final rounds of a run by sending every requested update and merging it."""
     for _ in range(10):
-        for fragment, round in list(syncer.rounds.open_rounds.items()):
-            for learner_id in sorted(round.asked_at.keys() - round.answered):
+        for fragment, round in list(syncer.rounds.open_rounds.opened.items()):
+            for learner_id in unanswered(syncer.rounds, round):
                 syncer.answer(learner_id, round.id, fragment, steps=steps)
         syncer.merge_all()
         for learner_id in who:
@@ -105,10 +105,10 @@ def at_last_rounds(num_learners, **settings):
     syncer = Syncer(num_learners, **settings)
     for who in range(num_learners):
         syncer.step(who, 20, finished=True)
-    while any(not round.final for round in syncer.rounds.open_rounds.values()):
-        fragment = next(index for index, round in syncer.rounds.open_rounds.items() if not round.final)
+    while any(not round.final for round in syncer.rounds.open_rounds.opened.values()):
+        fragment = next(index for index, round in syncer.rounds.open_rounds.opened.items() if not round.final)
         finish_round(syncer, fragment, range(num_learners))
-    assert sorted(syncer.rounds.open_rounds) == [0, 1]
+    assert sorted(syncer.rounds.open_rounds.opened) == [0, 1]
     return syncer
 
 

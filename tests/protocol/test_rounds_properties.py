@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
-from rounds_by_hand import make_progress, make_update
+from rounds_by_hand import make_progress, make_update, unanswered
 from rounds_learner import Speed, make_hello
 from rounds_oracle import Oracle
 from rounds_world import NOTHING, World
@@ -60,10 +60,10 @@ def apply_event(what: int, who: int, a: int, b: int, oracle: Oracle, steps: dict
         seconds = [0.0, 1e-320, 1e9, 0.5, 1.0, 1.0, 1.0, 1.0][b]
         oracle.deliver(who, make_progress(rounds.outer_step + b - 3, steps[who], seconds, what == 4 and b == 0))
     elif what <= 12:
-        open_ids = [round.id for round in rounds.open_rounds.values()]
+        open_ids = [round.id for round in rounds.open_rounds.opened.values()]
         choice = [*open_ids, *oracle.known_rounds[-3:], RoundId(1, 10**6)] if a == 7 else open_ids or [RoundId(1, 1)]
         round_id = choice[b % len(choice)]
-        fragments = {round.id: round.fragment_index for round in rounds.open_rounds.values()}
+        fragments = {round.id: round.fragment_index for round in rounds.open_rounds.opened.values()}
         anchor = seen.versions[0] if seen and seen.versions[0] and a == 1 else current[fragments.get(round_id, 0)]
         index = fragment if a == 6 else fragments.get(round_id, fragment)
         oracle.deliver(who, make_update(round_id, index, f"{who}/{round_id.number}", a, anchor, b * 0.3))
@@ -87,8 +87,8 @@ def apply_event(what: int, who: int, a: int, b: int, oracle: Oracle, steps: dict
 def make_sensible(what: int, who: int, a: int, b: int, oracle: Oracle) -> tuple[int, int, int, int]:
     """Map a random event to one that is usually valid in the current state, so that the run makes progress."""
     if what < 34:
-        open_rounds = [round for round in oracle.rounds.open_rounds.values() if round.collecting]
-        waiting = [(n, who) for n, r in enumerate(open_rounds) for who in sorted(r.asked_at.keys() - r.answered)]
+        open_rounds = [round for round in oracle.rounds.open_rounds.opened.values() if round.collecting]
+        waiting = [(n, who) for n, r in enumerate(open_rounds) for who in unanswered(oracle.rounds, r)]
         if waiting and what < 30:
             n, who = waiting[a % len(waiting)]
             return 8, who, (2, 2, 3, 4, 1, 0, 5, 6)[b], n

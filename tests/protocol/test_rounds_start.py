@@ -88,7 +88,7 @@ def test_joining_learner_downloads_four_fragments_at_a_time():
 @pytest.mark.parametrize(("num_fragments", "sync_every"), [(24, 24), (8, 24), (5, 12), (6, 4), (1, 7)])
 def test_fragments_are_merged_on_schedule(num_fragments, sync_every):
     syncer = Syncer(1, num_fragments=num_fragments, sync_every=sync_every)
-    for fragment in list(syncer.rounds.open_rounds):
+    for fragment in list(syncer.rounds.open_rounds.opened):
         finish_round(syncer, fragment, [0])  # due at t = 1
     due = {}
     for g in range(2, 2 * sync_every + 2):
@@ -137,7 +137,7 @@ def test_outer_step_is_monotonic_with_fewer_than_k_learners():
 def test_skipping_steps_opens_one_round_per_fragment():
     syncer = Syncer(1)
     syncer.step(0, 23)
-    assert [(round.fragment_index, round.outer_step) for round in syncer.rounds.open_rounds.values()] == [
+    assert [(round.fragment_index, round.outer_step) for round in syncer.rounds.open_rounds.opened.values()] == [
         (0, 20),
         (1, 22),
     ]
@@ -146,13 +146,13 @@ def test_skipping_steps_opens_one_round_per_fragment():
 def test_rescheduled_fragment_keeps_its_queue_position():
     syncer = Syncer(1, num_fragments=4, sync_every=4, overlap_steps=1)
     syncer.step(0, 4)
-    first = next(iter(syncer.rounds.open_rounds))
+    first = next(iter(syncer.rounds.open_rounds.opened))
     syncer.step(0, 11)  # the others are queued, each of them twice
     order = [first]
     while len(order) < 5:
-        fragment = next(iter(syncer.rounds.open_rounds))
+        fragment = next(iter(syncer.rounds.open_rounds.opened))
         finish_round(syncer, fragment, [0])
-        order.append(next(iter(syncer.rounds.open_rounds)))
+        order.append(next(iter(syncer.rounds.open_rounds.opened)))
     assert order == [1, 2, 3, 0, 1]
     assert [version.outer_step for version in syncer.rounds.current] == [8, 1, 10, 11]
 
@@ -172,11 +172,11 @@ def test_open_round_does_not_block_other_fragments():
 def test_number_of_open_rounds_is_limited():
     syncer = Syncer(1, num_fragments=12, sync_every=12, overlap_steps=2)
     syncer.step(0, 12)
-    assert len(syncer.rounds.open_rounds) == 2  # tau, until round times are measured
+    assert len(syncer.rounds.open_rounds.opened) == 2  # tau, until round times are measured
     syncer.now += 30.0
-    finish_round(syncer, next(iter(syncer.rounds.open_rounds)), [0])
+    finish_round(syncer, next(iter(syncer.rounds.open_rounds.opened)), [0])
     syncer.step(0, 24)
-    assert len(syncer.rounds.open_rounds) == MOST_OPEN_ROUNDS
+    assert len(syncer.rounds.open_rounds.opened) == MOST_OPEN_ROUNDS
 
 
 # Status

@@ -38,11 +38,12 @@ _MAX_UNANSWERED_ASKS = 256  # early in a run, there is one in every step that an
 
 
 class Request(NamedTuple):
-    """A request for an update that the syncer would still accept."""
+    """A request for an update. It moves from ``Member.requests`` to a round with the answer, or is withdrawn."""
 
     round: RoundId
     asked_at: float
     steps: int  # that the learner had reported by then
+    num_tokens: int  # merged into the fragment by then; the learner trains on while a late update travels
     upload_seconds: float  # expected
     is_late: bool = False  # no round waits for it, and it joins the next one after its arrival
 
@@ -64,7 +65,6 @@ class HeldFragment:
     num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
     merged_steps: int = 0  # the inner steps up to which its work is merged
     num_tokens_merged: int = 0  # the part that precedes its unmerged steps
-    num_tokens_asked: int = 0  # the part that preceded the last request
     is_rounded: bool = False  # it may hold only an approximation of `version` or `in_flight`
     digest: str = ""  # of its own parameters, after it has declined an offer
 

@@ -28,8 +28,8 @@ from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
-from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.member_states import LINKED, Connection
+from hf_diloco.protocol.syncer.members import Member, Members, Request
 from hf_diloco.protocol.syncer.requests import Requests
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
@@ -83,11 +83,11 @@ class OpenRound:
 
     id: RoundId
     fragment_index: int
+    is_open: bool = False  # until the fragment is due, it only holds late updates
     outer_step: int = 0  # of the version that it will produce
     opened_at: float = 0.0
     final: bool = False  # the fragment's last round, which waits for all present learners
-    asked_at: dict[int, float] = field(default_factory=dict)
-    answered: set[int] = field(default_factory=set)
+    answered: dict[int, Request] = field(default_factory=dict)  # by learner; the others are in `Member.requests`
     updates: dict[int, Update] = field(default_factory=dict)  # the accepted ones, by learner
     quorum_at: float | None = None
     grace_seconds: float = 0.0
@@ -97,19 +97,20 @@ class OpenRound:
     @property
     def num_late(self) -> int:
         """The number of updates that answer an earlier request."""
-        return len(self.updates.keys() - self.asked_at.keys())
-
-    @property
-    def participants(self) -> list[tuple[int, str]]:
-        return [(learner_id, update.update_id) for learner_id, update in self.updates.items()]
+        return sum(request.is_late for request in self.answered.values())
 
     @property
     def collecting(self) -> bool:
         return self.closed_at is None
 
+    def has_asked(self, member: Member) -> bool:
+        """Return whether a learner has answered a request of this round, or still may."""
+        request = self.answered.get(member.learner_id) or member.requests.get(self.fragment_index)
+        return request is not None and request.round == self.id
 
-class OpenRounds(dict[int, OpenRound]):
-    """Maps fragment indices to open rounds. ``last_closed`` stores the last closed round of each fragment."""
+
+class OpenRounds:
+    """Keeps a queue of rounds for each fragment, of which only the first can be open."""
 
     def __init__(
         self,
@@ -123,8 +124,7 @@ class OpenRounds(dict[int, OpenRound]):
         traffic: Traffic,
         downloads: Downloads,
     ) -> None:
-        super().__init__()
-        self.last_closed = list(last_closed)
+        self._last_closed = list(last_closed)  # by fragment
         self._config = config
         self._incarnation = incarnation
         self._members = members
@@ -134,22 +134,30 @@ class OpenRounds(dict[int, OpenRound]):
         self._traffic = traffic
         self._downloads = downloads
         self._requests = Requests(config, traffic, shares)
-        self._next: dict[int, OpenRound] = {}  # by fragment, the rounds that hold late updates and are not due yet
+        self._queues: dict[int, list[OpenRound]] = {}  # of the fragments that have a round
         self._num_rounds = 0
+
+    @property
+    def opened(self) -> dict[int, OpenRound]:
+        """The open rounds by fragment, oldest first."""
+        return {index: queue[0] for index, queue in self._queues.items() if queue[0].is_open}
 
     def _new_id(self) -> RoundId:
         self._num_rounds += 1
         return RoundId(self._incarnation, self._num_rounds)
 
-    def _rounds_of(self, fragment_index: int) -> list[OpenRound]:
-        return [rounds[fragment_index] for rounds in (self, self._next) if fragment_index in rounds]
+    def _pop(self, fragment_index: int) -> OpenRound:
+        round = self._queues[fragment_index].pop(0)
+        self._last_closed[fragment_index] = round.id
+        if not self._queues[fragment_index]:
+            del self._queues[fragment_index]
+        return round
 
     def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
         """Open a round for each fragment in ``due`` that can reach a quorum, up to the limit on concurrent rounds."""
-        for fragment_index, waiting in self._next.items():
-            working = {member.learner_id for member in self._members.working}
-            if not waiting.answered <= working:  # the clock may never reach its step
-                due.setdefault(fragment_index, current[fragment_index].outer_step)
+        for index, queue in self._queues.items():
+            if not queue[-1].is_open and queue[-1].answered.keys() - {one.learner_id for one in self._members.working}:
+                due.setdefault(index, current[index].outer_step)  # without that learner, the clock may stand still
         if not due:
             return
         present = self._members.present
@@ -158,17 +166,19 @@ class OpenRounds(dict[int, OpenRound]):
         if not any(member.connection is Connection.LEAVING for member in present):
             limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, limit)
         quorum = self._members.quorum()
-        num_open_before = len(self)
+        opened = self.opened
+        num_new = 0
         for fragment_index, outer_step in list(due.items()):
-            if len(self) >= limit or not self._are_links_free(awaited, len(self) - num_open_before, now):
+            if len(opened) + num_new >= limit or not self._are_links_free(awaited, num_new, now):
                 return
-            if fragment_index in self:
+            if fragment_index in opened:
                 continue
             is_early = not final and due.is_extra(current[fragment_index].outer_step, outer_step)
             # A learner needs one step to answer a request, and another to apply the merge.
             max_steps = max(due.interval / 2, _TOLERATED_SLOWDOWN) if is_early else math.inf
             round = replace(
-                self._next.get(fragment_index) or OpenRound(NO_ROUND, fragment_index),
+                self._queues.get(fragment_index, [OpenRound(NO_ROUND, fragment_index)])[0],
+                is_open=True,
                 outer_step=max(outer_step, current[fragment_index].outer_step + 1),
                 opened_at=now,
                 final=final,
@@ -181,16 +191,17 @@ class OpenRounds(dict[int, OpenRound]):
                 del due[fragment_index]  # no remaining learner can have anything to merge
             elif final or num_ready + len(round.updates) >= quorum:
                 del due[fragment_index]
-                if self._next.pop(fragment_index, None) is None:
+                if self._queues.pop(fragment_index, None) is None:
                     round.id = self._new_id()
-                self[fragment_index] = round
+                self._queues[fragment_index] = [round]
+                num_new += 1
 
-    def round_final(self, current: Sequence[Version], fragment_index: int, now: float) -> MergeRound:
+    def round_final(self, current: Sequence[Version], index: int, now: float) -> MergeRound:
         """Begin the merge without updates that rounds a fragment's final parameters."""
-        outer_step = current[fragment_index].outer_step + 1
-        round = OpenRound(self._new_id(), fragment_index, outer_step, opened_at=now, final=True, closed_at=now)
-        self[fragment_index] = round
-        return self._merge(round, now)
+        outer_step = current[index].outer_step + 1
+        round = OpenRound(self._new_id(), index, is_open=True, outer_step=outer_step, opened_at=now, final=True)
+        self._queues.setdefault(index, []).insert(0, round)
+        return self._merge(round, 0, now)
 
     def _are_links_free(self, awaited: Sequence[Member], num_planned: int, now: float) -> bool:
         """Return whether a round can open without its updates waiting in queues, or must open for a leaving learner."""
@@ -202,7 +213,7 @@ class OpenRounds(dict[int, OpenRound]):
         """Return whether a learner has no update of a fragment in transit, in a round or in an unapplied merge."""
         if fragment_index in member.requests or not member.may_be_asked(fragment_index):
             return False
-        return not any(member.learner_id in round.answered for round in self._rounds_of(fragment_index))
+        return not any(member.learner_id in round.answered for round in self._queues.get(fragment_index, ()))
 
     def _is_straggler(self, round: OpenRound, member: Member) -> bool:
         """Return whether a learner's steps are too long for the frequent early merges, and its turn has not come."""
@@ -223,20 +234,19 @@ class OpenRounds(dict[int, OpenRound]):
     def ask(self, current: Sequence[Version], now: float) -> list[Send]:
         """Request the updates that the collecting rounds lack."""
         actions: list[Send] = []
-        for num_older_rounds, (index, round) in enumerate(self.items()):
+        for num_older_rounds, (index, round) in enumerate(self.opened.items()):
             if not round.collecting:
                 continue
             members = [
                 member
                 for member in self._members.present
-                if member.learner_id not in round.asked_at
+                if not (index in member.requests or member.learner_id in round.answered)  # the cheapest test
                 and (round.final or self._traffic.is_awaited(member))
                 and self._can_ask(member, index)
                 and self._flow.may_ask(member, num_older_rounds + member.num_late_requests)
                 and self._traffic.is_free(member, now)
             ]
             if members:
-                round.asked_at.update((member.learner_id, now) for member in members)
                 ask = Ask(round=round.id, fragment_index=index, version=current[index])
                 actions += self._requests.send(members, ask, now)
         return actions
@@ -249,7 +259,7 @@ class OpenRounds(dict[int, OpenRound]):
             return self._requests.set_aside(member, outer_step)
         if self._traffic.is_awaited(member) or member.upload_meter.is_probing or not self._traffic.is_free(member, now):
             return []
-        num_in_rounds = sum(member.learner_id in round.updates for round in (*self.values(), *self._next.values()))
+        num_in_rounds = sum(member.learner_id in round.updates for queue in self._queues.values() for round in queue)
         if not self._flow.may_ask(member, len(member.requests) + num_in_rounds):
             return []
         askable = [index for index in range(len(current)) if self._can_ask(member, index)]
@@ -259,69 +269,60 @@ class OpenRounds(dict[int, OpenRound]):
         ask = Ask(round=self._new_id(), fragment_index=index, version=current[index])
         return self._requests.send([member], ask, now, is_late=True)
 
-    def add(self, member: Member, update: Update, transit_seconds: float, *, stale_anchor: bool) -> AcceptUpdate:
-        """Add an update to the first round that can take it."""
-        index = update.fragment_index
-        round = next((round for round in self._rounds_of(index) if round.collecting), None)
-        if round is None:
-            round = self._next[index] = OpenRound(self._new_id(), index)
+    def add(self, member: Member, update: Update, request: Request, now: float, *, stale_anchor: bool) -> AcceptUpdate:
+        """Add an update to the last round in its fragment's queue, or to a new one if that is closed."""
+        queue = self._queues.setdefault(update.fragment_index, [])
+        if not queue or not queue[-1].collecting:
+            queue.append(OpenRound(self._new_id(), update.fragment_index))
+        round = queue[-1]
+        transit_seconds = now - request.asked_at - update.held_seconds
         num_steps = (update.steps * member.step_seconds + transit_seconds) / self._traffic.step_seconds
         interval = max(self._traffic.plan.interval, SyncerConfig.sync_every)
         diverged_at = self._shares.diverged_at(member, update, num_steps / interval)
-        round.answered.add(member.learner_id)
+        round.answered[member.learner_id] = request
         round.updates[member.learner_id] = replace(update, diverged_at=diverged_at)
-        return AcceptUpdate(stale_anchor, None if round.id == update.round else round.id, diverged_at)
+        return AcceptUpdate(stale_anchor, round.id if request.is_late else None, diverged_at)
 
     def update_of(self, learner_id: int, fragment_index: int) -> Update | None:
         """Return a learner's update that was accepted and is not merged yet."""
-        rounds = self._rounds_of(fragment_index)
+        rounds = self._queues.get(fragment_index, ())
         return next((round.updates[learner_id] for round in rounds if learner_id in round.updates), None)
 
     def has_answer(self, learner_id: int, update: Update) -> bool:
         """Return whether a round already holds a learner's answer to the request that ``update`` answers."""
-        if accepted := self.update_of(learner_id, update.fragment_index):
-            return accepted.round == update.round
-        round = self.get(update.fragment_index)
-        return round is not None and round.id == update.round and learner_id in round.answered
+        rounds = self._queues.get(update.fragment_index, ())
+        return any(round.answered[learner_id].round == update.round for round in rounds if learner_id in round.answered)
 
     def closed_for(self, learner_ids: Sequence[int], fragment_index: int) -> RoundId | None:
         """Return a round up to which no update of these learners can still be merged into a fragment, if known."""
         requests = (self._members[learner_id].requests.get(fragment_index) for learner_id in learner_ids)
         is_expected = any(request is not None and request.is_late for request in requests)
         is_held = any(self.update_of(learner_id, fragment_index) for learner_id in learner_ids)
-        return None if is_expected or is_held else self.last_closed[fragment_index]
-
-    def forget_asks(self, learner_id: int, fragment_indices: Sequence[int] | None = None) -> None:
-        """Clear a disconnected learner's unanswered requests, so that they are sent again when it reconnects."""
-        requests = self._members[learner_id].requests
-        for fragment_index in list(requests) if fragment_indices is None else fragment_indices:
-            requests.pop(fragment_index, None)
-        for round in self.values():
-            is_affected = fragment_indices is None or round.fragment_index in fragment_indices
-            if is_affected and learner_id not in round.answered:
-                round.asked_at.pop(learner_id, None)
+        return None if is_expected or is_held else self._last_closed[fragment_index]
 
     def cancel(self, fragment_index: int, due: DueFragments) -> list[Send | DiscardRound]:
         """Cancel a fragment's round, even if it is already being merged, and schedule the fragment again."""
         actions: list[Send | DiscardRound] = []
-        for round in self._rounds_of(fragment_index):
-            self.last_closed[fragment_index] = round.id
+        while fragment_index in self._queues:
+            round = self._pop(fragment_index)
             due.setdefault(fragment_index, round.outer_step)
-            recipients = tuple(sorted(self._members.linked(set(round.asked_at))))
-            closed = RoundClosed(round=round.id, fragment_index=fragment_index)
-            actions += [Send(recipients, closed), DiscardRound(round.id)]
-        self.pop(fragment_index, None)
-        self._next.pop(fragment_index, None)
+            asked = [one for one in self._members.values() if round.has_asked(one)]
+            actions += [*self._announce_close(round, asked), DiscardRound(round.id)]
         return actions
+
+    def _announce_close(self, round: OpenRound, members: Sequence[Member], *, is_missed: bool = False) -> list[Send]:
+        recipients = tuple(sorted(member.learner_id for member in members if member.connection in LINKED))
+        closed = RoundClosed(round=round.id, fragment_index=round.fragment_index, is_missed=is_missed)
+        return [Send(recipients, closed)] if recipients else []
 
     def close(self, now: float) -> list[Send | MergeRound | DiscardRound]:
         """Close the rounds in which all learners have answered or the grace window has expired."""
         actions: list[Send | MergeRound | DiscardRound] = []
         quorum = self._members.quorum()
-        for round in list(self.values()):
+        for round in self.opened.values():
             if not round.collecting:
                 continue
-            waiting = [self._members[who] for who in self._expected(round, quorum, now) - round.answered]
+            waiting = [self._members[who] for who in self._expected(round, quorum, now) if who not in round.answered]
             if not waiting or now >= self._deadline(round, waiting, quorum, now):
                 actions += self._close(round, quorum, now)
         return actions
@@ -335,7 +336,7 @@ class OpenRounds(dict[int, OpenRound]):
         if 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
             awaited = [one for one in present if self._traffic.is_awaited(one) or index in one.requests]
             return {one.learner_id for one in awaited if one.may_be_asked(index)} | self._members.may_return(now)
-        asked = [one for one in present if one.learner_id in round.asked_at]
+        asked = [one for one in present if round.has_asked(one)]
         # A learner that is being shut down may have less time left than the others need for one step.
         leaving = [one for one in asked if one.connection is Connection.LEAVING]
         urgent = {one.learner_id for one in leaving if one.to_merge or one.learner_id in round.updates}
@@ -358,34 +359,28 @@ class OpenRounds(dict[int, OpenRound]):
         return round.quorum_at + round.grace_seconds
 
     def _close(self, round: OpenRound, quorum: int, now: float) -> list[Send | MergeRound | DiscardRound]:
-        actions: list[Send | MergeRound | DiscardRound] = []
-        fragment_index = round.fragment_index
-        round.closed_at = now
-        merges = len(round.updates) >= (1 if round.final else quorum)
-        missed = round.asked_at.keys() - round.answered
-        missed -= {who for who in missed if self._requests.keep_if_in_transit(self._members[who], fragment_index)}
-        discarded = set() if merges else round.asked_at.keys() & round.answered
-        for learner_ids, is_missed in ((missed, True), (discarded, False)):
-            if recipients := tuple(sorted(self._members.linked(learner_ids))):
-                closed = RoundClosed(round=round.id, fragment_index=fragment_index, is_missed=is_missed)
-                actions.append(Send(recipients, closed))
-        if not merges:
-            self.last_closed[fragment_index] = round.id
-            del self[fragment_index]
-            return [*actions, DiscardRound(round.id)]
+        asked = [member for member in self._members.values() if round.has_asked(member)]
+        pending = [member for member in asked if member.learner_id not in round.answered]
+        missed = [member for member in pending if not self._requests.keep_if_in_transit(member, round.fragment_index)]
+        actions = self._announce_close(round, missed, is_missed=True)
+        if len(round.updates) < (1 if round.final else quorum):
+            self._pop(round.fragment_index)
+            answered = [member for member in asked if member.learner_id in round.answered]
+            return [*actions, *self._announce_close(round, answered), DiscardRound(round.id)]
         if round.quorum_at is None:
             self._pace.quorum_seconds.add(now - round.opened_at)
-        merge = self._merge(round, now)
+        merge = self._merge(round, len(round.answered) + len(pending), now)
         return [*actions, replace(merge, shares=self._shares.of_merge(round.updates), formats=self._formats(round))]
 
-    def _merge(self, round: OpenRound, now: float) -> MergeRound:
+    def _merge(self, round: OpenRound, num_asked: int, now: float) -> MergeRound:
+        round.closed_at = now
         quorum_at = round.quorum_at if round.quorum_at is not None else now
         return MergeRound(
             round=round.id,
             fragment_index=round.fragment_index,
             version=Version(self._incarnation, round.outer_step),
-            participants=tuple(round.participants),
-            num_asked=len(round.asked_at) + round.num_late,
+            participants=tuple((learner_id, update.update_id) for learner_id, update in round.updates.items()),
+            num_asked=num_asked,
             quorum_seconds=quorum_at - round.opened_at,
             grace_seconds=now - quorum_at,
             copies=self._downloads.kept_copies(round.fragment_index, () if round.final else round.answered, now),
@@ -402,24 +397,22 @@ class OpenRounds(dict[int, OpenRound]):
 
     def take_merged(self, round_id: RoundId) -> OpenRound | None:
         """Remove and return the round with this id, or return ``None`` if it is not being merged."""
-        for fragment_index, round in self.items():
+        for fragment_index, round in self.opened.items():
             if round.id == round_id and not round.collecting:
-                self.last_closed[fragment_index] = round.id
-                return self.pop(fragment_index)
+                return self._pop(fragment_index)
         return None
 
     def involve(self, learner_id: int) -> bool:
-        """Return whether a learner has answered in an open round, or is expected to."""
-        rounds = *self.values(), *self._next.values()
-        return any(learner_id in round.answered or learner_id in round.asked_at for round in rounds)
+        """Return whether a round holds an answer of a learner."""
+        return any(learner_id in round.answered for queue in self._queues.values() for round in queue)
 
     def merging(self) -> set[int]:
-        return {fragment_index for fragment_index, round in self.items() if not round.collecting}
+        return {fragment_index for fragment_index, round in self.opened.items() if not round.collecting}
 
     def deadlines(self) -> list[float]:
         """Return the times at which grace windows expire."""
         return [
             round.quorum_at + round.grace_seconds
-            for round in self.values()
+            for round in self.opened.values()
             if round.collecting and round.quorum_at is not None
         ]

@@ -30,11 +30,11 @@ class Requests:
     def send(self, members: Iterable[Member], ask: Ask, now: float, *, is_late: bool = False) -> list[Send]:
         """Record a request to each of ``members``, and return it with their formats and intervals filled in."""
         recipients: dict[tuple[str, int], list[int]] = {}
+        num_tokens = self._shares.num_tokens[ask.fragment_index]
         for member in members:
-            request = Request(ask.round, now, member.steps, self._traffic.upload_seconds(member), is_late)
+            request = Request(ask.round, now, member.steps, num_tokens, self._traffic.upload_seconds(member), is_late)
             member.requests[ask.fragment_index] = request
             member.fragments[ask.fragment_index].record_ask(ask.round, now)
-            member.fragments[ask.fragment_index].num_tokens_asked = self._shares.num_tokens[ask.fragment_index]
             plan = self._traffic.upload_plan(member)
             wire_format = "" if plan.wire_format == self._config.wire_format else plan.wire_format
             interval = max(plan.interval, self._traffic.min_interval)

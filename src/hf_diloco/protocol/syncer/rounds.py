@@ -215,7 +215,7 @@ class Rounds:
         for fragment_index in fragment_indices:
             member.fragments[fragment_index].reachable = is_up
             member.fragments[fragment_index].in_flight = None
-        self.open_rounds.forget_asks(member.learner_id, fragment_indices)
+            member.requests.pop(fragment_index, None)
         self._to_publish.update(fragment_indices)
 
     def tick(self, now: float) -> list[Action]:
@@ -302,7 +302,7 @@ class Rounds:
             held.in_flight = None
             held.reachable = fragment_index not in self._remote_fragments
         self._to_publish.update(range(len(self.current)))
-        self.open_rounds.forget_asks(learner_id)
+        member.requests.clear()  # the open rounds ask again
         self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
@@ -338,7 +338,7 @@ class Rounds:
             member.absent_because = message.reason
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
         self._ending.record_goodbye(message, now)
-        self.open_rounds.forget_asks(member.learner_id)
+        member.requests.clear()
         self.supplier.forget(member.learner_id)
 
     def _on_supplied(self, message: ms.Supplied) -> None:
@@ -379,7 +379,7 @@ class Rounds:
             # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
             return
         request = member.requests.get(update.fragment_index)
-        round = self.open_rounds.get(update.fragment_index)
+        round = self.open_rounds.opened.get(update.fragment_index)
         is_in_time = round is not None and round.id == update.round and round.collecting
         if request is None or request.round != update.round or self.phase not in MERGING:
             trip_seconds = member.return_trip_seconds.get()
@@ -388,7 +388,7 @@ class Rounds:
             return
         del member.requests[update.fragment_index]
         if round is not None and is_in_time:
-            round.answered.add(learner_id)
+            round.answered[learner_id] = request
         if request.asked_at >= member.leaving_at:  # the answer to an earlier request may lack the last step
             member.to_merge.discard(update.fragment_index)
         if update.steps == 0 or update.tokens == 0:
@@ -401,8 +401,7 @@ class Rounds:
             self._reject(learner_id, update, "is based on outdated parameters")
             held.full_needed = True
             return
-        transit_seconds = now - request.asked_at - update.held_seconds
-        self._actions.append(self.open_rounds.add(member, update, transit_seconds, stale_anchor=stale))
+        self._actions.append(self.open_rounds.add(member, update, request, now, stale_anchor=stale))
 
     def _reject(self, learner_id: int, update: ms.Update, reason: str) -> None:
         closed = ms.RoundClosed(round=update.round, fragment_index=update.fragment_index)
@@ -440,7 +439,7 @@ class Rounds:
         self._advance_clock()
         self._finish(now)
         self._advance_rounds(now)
-        if self.phase is RunPhase.DRAINING and not self._due and not self.open_rounds:
+        if self.phase is RunPhase.DRAINING and not self._due and not self.open_rounds.opened:
             self._conclude(now)
         self._publish()
         self._actions += self._ending.release(self.current, now)
@@ -453,11 +452,11 @@ class Rounds:
         """Close the complete rounds, open the due ones and request their updates."""
         self._actions += self.open_rounds.close(now)
         while self.phase in MERGING:
-            num_open = len(self.open_rounds)
+            num_open = len(self.open_rounds.opened)
             self.open_rounds.open_due(self._due, self.current, now, final=self.phase is RunPhase.DRAINING)
             self._actions += self.open_rounds.ask(self.current, now)
             # If a new round expects no answer, no later message would close it.
-            if len(self.open_rounds) == num_open or not (closing := self.open_rounds.close(now)):
+            if len(self.open_rounds.opened) == num_open or not (closing := self.open_rounds.close(now)):
                 break
             self._actions += closing
         if self.phase is RunPhase.TRAINING:
@@ -467,7 +466,7 @@ class Rounds:
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""
         for index in sorted(set(range(len(self.current))) - self._final):
-            if len(self.open_rounds) >= self.config.syncer_shards:  # each holds its difference in fp32
+            if len(self.open_rounds.opened) >= self.config.syncer_shards:  # each holds its difference in fp32
                 return
             if self._downloads.needs_final_rounding(index):
                 reachable = [member.fragments[index].reachable for member in self.members.connected()]
@@ -476,7 +475,7 @@ class Rounds:
                 elif reachable:
                     return  # its shard is restarting
             self._final.add(index)
-        if not self.open_rounds:
+        if not self.open_rounds.opened:
             self._actions += self._ending.save()
 
     def _retire(self, now: float) -> None:
@@ -502,7 +501,7 @@ class Rounds:
             held.merged_update = update.update_id
             held.merged_version = self.current[fragment_index]
             held.merged_steps = update.at_step
-            held.num_tokens_merged = held.num_tokens_asked + num_tokens  # it trained on while a late one travelled
+            held.num_tokens_merged = round.answered[learner_id].num_tokens + num_tokens
         if round.final and round.num_late:  # a late update lacks its learner's last steps
             self._due[fragment_index] = round.outer_step
         self._pace.round_seconds.add(now - round.opened_at)
@@ -558,7 +557,8 @@ class Rounds:
             return
         self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
-        self._due.expedite(filter(self.traffic.is_awaited, self.members.present), self.open_rounds, self.outer_step)
+        awaited = filter(self.traffic.is_awaited, self.members.present)
+        self._due.expedite(awaited, self.open_rounds.opened, self.outer_step)
 
     def _finish(self, now: float) -> None:
         if self.members.suspended_until is not None:
