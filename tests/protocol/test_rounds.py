@@ -1,7 +1,9 @@
 """Tests for opening, closing and merging rounds, and for handling invalid input."""
 
+from dataclasses import replace
+
 import pytest
-from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress, unanswered
+from rounds_by_hand import FIRST, Syncer, asked, at_first_round, finish_round, make_progress, make_update, unanswered
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
@@ -49,6 +51,17 @@ def test_grace_window_starts_when_quorum_is_reached():
     assert len(merge.participants) == 2
     assert (merge.quorum_seconds, merge.grace_seconds) == (30.0, 4.5)
     assert syncer.got(ms.RoundClosed) == [Send((2,), ms.RoundClosed(round=round, fragment_index=0, is_missed=True))]
+
+
+@pytest.mark.parametrize(("incarnation", "seconds"), [(1, 8.0), (0, None)])
+def test_answer_to_a_withdrawn_request_is_timed_unless_another_syncer_asked(incarnation, seconds):
+    syncer = Syncer(2).tick(1.0).step(0, 2)
+    ((_, ask),) = syncer.got(ms.Ask)
+    syncer.answer(0, ask.round, fragment=1).tick(10.0)
+    assert not syncer.rounds.members[1].requests
+    update = make_update(ask.round._replace(incarnation=incarnation), 1, "late", 2, ask.version, held_seconds=1.0)
+    assert syncer.send(1, replace(update, asked_at=ask.asked_at)).got(RejectUpdate)
+    assert syncer.rounds.members[1].return_trip_seconds.value == seconds
 
 
 def test_grace_window_is_capped():

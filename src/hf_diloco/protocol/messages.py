@@ -252,6 +252,7 @@ class Update(Stamped):
     held_seconds: float  # The request waited this long for the step boundary that answered it.
     at_step: int = 0  # This process had completed this many inner steps.
     diverged_at: int | None = None  # If the learner has diverged, its parameters include merges up to this step.
+    asked_at: float | None = None  # The learner repeats that of the `Ask`.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -458,6 +459,7 @@ class Ask(Stamped):
     version: Version = _NO_VERSION  # A diverged learner must hold this version, the current one, before it answers.
     wire_format: str = ""  # The update uses this format, or that of `Welcome` if it is empty.
     interval_steps: int = 0  # If links make it longer than H, this learner's updates of a fragment are so far apart.
+    asked_at: float | None = None  # The syncer's clock had this time, from which it measures an answer that is late.
 
 
 @dataclass(frozen=True, kw_only=True)

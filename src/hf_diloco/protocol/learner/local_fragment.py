@@ -170,7 +170,8 @@ class LocalFragment:
         if self.shipped is not None and self.shipped.update.round == ask.round:
             # The answer was lost when the connection dropped, so resend identical bytes.
             self.answered = ask.round
-            return SentUpdate(replace(self.shipped.update, held_seconds=0.0), self.shipped.payload)
+            update = replace(self.shipped.update, held_seconds=0.0, asked_at=ask.asked_at)
+            return SentUpdate(update, self.shipped.payload)
         self.ask = ask, now
         return None
 

@@ -611,6 +611,7 @@ class LearnerState:
             held_seconds=cut.held_seconds,
             at_step=self.counters.steps,
             diverged_at=cut.diverged_at,
+            asked_at=ask.asked_at,
         )
         fragment.last_sent = SentWork(ask.round, Work(self.counters.steps, self.counters.tokens))
         return cut if cut.update.steps else fragment.encoded(None)

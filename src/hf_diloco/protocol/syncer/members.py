@@ -34,7 +34,6 @@ _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing 
 RETIRED = -1  # in checkpoints, the id under which the learners that departed long ago are summed up
 _MIN_DEPARTED = 16  # departed learners that are kept individually
 _RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed
-_MAX_UNANSWERED_ASKS = 256  # early in a run, there is one in every step that an update spends in transit
 
 
 class Request(NamedTuple):
@@ -58,7 +57,6 @@ class HeldFragment:
     reachable: bool = True  # the learner is connected to the syncer shard that owns the fragment
     was_offered: bool = False  # the initial value was offered by digest
     full_needed: bool = False  # the next publication must be the full value
-    asked_at: dict[RoundId, float] = field(default_factory=dict)  # the latest unanswered requests, oldest first
     merged_update: str | None = None  # id of the learner's last merged update
     merged_version: Version | None = None  # the version that it was merged into
     num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
@@ -72,19 +70,6 @@ class HeldFragment:
     def awaits_merge(self) -> bool:
         """Whether the learner has not yet applied the global update that includes its last contribution."""
         return self.merged_version is not None and (self.version is None or self.version < self.merged_version)
-
-    def record_ask(self, round_id: RoundId, now: float) -> None:
-        """Record a request. Earlier ones are kept, because a distant learner's answer can arrive rounds later."""
-        self.asked_at[round_id] = now
-        if len(self.asked_at) > _MAX_UNANSWERED_ASKS:
-            del self.asked_at[next(iter(self.asked_at))]
-
-    def record_answer(self, round_id: RoundId) -> float | None:
-        """Return when this round's request was sent, if that is known, and forget it and the earlier ones."""
-        asked_at = self.asked_at.get(round_id)
-        if asked_at is not None:
-            self.asked_at = {later: at for later, at in self.asked_at.items() if later > round_id}
-        return asked_at
 
     def needs(self, current: Version) -> bool:
         """Return whether the ``current`` version of the fragment still has to be sent to the learner."""
@@ -219,7 +204,8 @@ class Member:
             is_long = seconds > max(_SILENT_SECONDS, _SILENT_STEPS * self.step_seconds)
             return f"no step for {seconds:.0f} s (evaluating, saving, compiling or stuck)" if is_long else ""
         if state == "finished" and now - self.applied_at > IDLE_SECONDS:
-            num_pending = sum(held.in_flight is not None or bool(held.asked_at) for held in self.fragments)
+            in_flight = {index for index, held in enumerate(self.fragments) if held.in_flight is not None}
+            num_pending = len(in_flight | self.requests.keys())
             return f"waiting for its response on {num_pending} fragments" if num_pending else ""
         return self.absent_because if state in ("absent", "left") else ""
 

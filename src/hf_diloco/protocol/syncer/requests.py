@@ -34,14 +34,13 @@ class Requests:
         for member in members:
             request = Request(ask.round, now, member.steps, num_tokens, self._traffic.upload_seconds(member), is_late)
             member.requests[ask.fragment_index] = request
-            member.fragments[ask.fragment_index].record_ask(ask.round, now)
             plan = self._traffic.upload_plan(member)
             wire_format = "" if plan.wire_format == self._config.wire_format else plan.wire_format
             interval = max(plan.interval, self._traffic.min_interval)
             interval_steps = math.ceil(interval) if interval > self._config.sync_every else 0
             recipients.setdefault((wire_format, interval_steps), []).append(member.learner_id)
         return [
-            Send(tuple(learner_ids), replace(ask, wire_format=wire_format, interval_steps=interval_steps))
+            Send(tuple(learner_ids), replace(ask, wire_format=wire_format, interval_steps=interval_steps, asked_at=now))
             for (wire_format, interval_steps), learner_ids in recipients.items()
         ]
 

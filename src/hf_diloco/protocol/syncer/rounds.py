@@ -372,13 +372,14 @@ class Rounds:
         if held.merged_update == update.update_id:
             return  # a duplicate of a merged update; the publication acknowledges it
         member.answered_at = now
-        # Late answers are measured too, or a distant learner would always be late.
-        if (asked_at := held.record_answer(update.round)) is not None:
-            member.return_trip_seconds.add(now - asked_at - update.held_seconds)
         if self.open_rounds.has_answer(learner_id, update):
             # a duplicate; the round may be merging, and rejecting it would make the learner send its steps again
             return
         request = member.requests.get(update.fragment_index)
+        # Answers to withdrawn requests are measured too, or a distant learner would always be late.
+        asked_at = request.asked_at if request and request.round == update.round else update.asked_at
+        if asked_at is not None and update.round.incarnation == self.incarnation:
+            member.return_trip_seconds.add(now - asked_at - update.held_seconds)
         round = self.open_rounds.opened.get(update.fragment_index)
         is_in_time = round is not None and round.id == update.round and round.collecting
         if request is None or request.round != update.round or self.phase not in MERGING:
