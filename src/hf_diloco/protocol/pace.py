@@ -91,15 +91,14 @@ class Pace:
         self.quorum_seconds = Average()  # from opening to quorum
         self.sync_seconds = Average()  # from closing to applied
         self.round_seconds = Average()  # from opening to merged
-        self.interval: float = config.sync_every  # longer on slow links
 
-    def grace_seconds(self, *, step_seconds: float, slowest_seconds: float) -> float:
+    def grace_seconds(self, step_seconds: float, slowest_seconds: float, interval_seconds: float) -> float:
         """Return the grace window from Eq. 3 of the paper, with ``slowest_seconds`` as a lower bound.
 
         ``slowest_seconds`` is the step time plus network latency of the slowest pending learner. Without this bound,
         the window would be zero once the latency reaches tau steps, and every merge would include only one learner.
         """
-        limit = self.max_grace_seconds(step_seconds)
+        limit = self.max_grace_seconds(interval_seconds)
         by_eq_3 = grace_seconds(
             step_seconds=step_seconds,
             quorum_seconds=self.quorum_seconds.get(),
@@ -110,11 +109,11 @@ class Pace:
         )
         return min(max(by_eq_3, slowest_seconds), limit)
 
-    def max_grace_seconds(self, step_seconds: float) -> float:
+    def max_grace_seconds(self, interval_seconds: float) -> float:
         """Return the longest grace window: the run's setting, or by default about two merge intervals."""
         if self._config.max_grace_seconds is not None:
             return self._config.max_grace_seconds
-        return max(2 * self.interval * step_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
+        return max(2 * interval_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
 
     def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
         """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.

@@ -19,11 +19,10 @@ from hf_diloco.protocol.syncer.member_states import (
     Event,
     Instruction,
 )
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member, Members
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member, Members
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
-_RETURN_SECONDS = 3600.0  # how long an incomplete run waits for a disconnected learner after all others have finished
 
 # Returns the share of the run that is complete, given a learner that has finished and the time.
 Completion = Callable[[Member, float], float]
@@ -107,16 +106,12 @@ class Ending:
             elif member.activity is Activity.FINISHED:
                 member.transition(Event.FALLS_SHORT)
                 if share < 1 - LENGTH_TOLERANCE:  # its last steps would age, or wait for a clock that stands still
-                    member.to_merge = set(range(len(member.fragments)))
-                    member.leaving_at = now
+                    member.begin_delivery(now)
 
     def _finish_wait_seconds(self) -> float:
-        seconds = self._config.finish_wait_seconds
-        return (
-            max(seconds, IDLE_STEPS * self._members.pace_seconds)
-            if self._config.is_automatic("finish_wait_seconds")
-            else seconds
-        )
+        if self._config.is_automatic("finish_wait_seconds"):
+            return max(self._config.finish_wait_seconds, IDLE_STEPS * self._members.pace_seconds)
+        return self._config.finish_wait_seconds
 
     def begins_to_drain(self, now: float) -> bool:
         if self.phase is not RunPhase.TRAINING or not self._all_finished(now):
@@ -163,16 +158,14 @@ class Ending:
         for member in self._unfinished():
             heard_at = max(member.absent_since, member.linked_at, member.alive_at, member.progressed_at or 0.0)
             if member.connection in LINKED:
-                deadlines.append(heard_at + max(_RETURN_SECONDS, IDLE_STEPS * member.step_seconds))
+                deadlines.append(heard_at + max(RETURN_SECONDS, IDLE_STEPS * member.step_seconds))
             elif heard_at > self._stopped_early_at:
-                deadlines.append(heard_at + _RETURN_SECONDS if has_finished or heard_at <= self._left_at else math.inf)
+                deadlines.append(heard_at + RETURN_SECONDS if has_finished or heard_at <= self._left_at else math.inf)
         return max(deadlines, default=-math.inf)
 
-    def save(self) -> list[SaveFinal]:
-        if self.phase is not RunPhase.DRAINING:
-            return []
+    def save(self) -> SaveFinal:
         self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.LAST_ROUND_MERGED)
-        return [SaveFinal()]
+        return SaveFinal()
 
     def saved(self, now: float) -> None:
         self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.MODEL_SAVED)
@@ -219,5 +212,5 @@ class Ending:
         if self.phase is not RunPhase.TRAINING:
             return []
         if self._finish_at is None:
-            return [at] if math.isfinite(at := self._gives_up_at()) else []
+            return [self._gives_up_at()]
         return [self._finish_at, self._pauses_end_at()]

@@ -33,7 +33,7 @@ IDLE_STEPS = 10  # the same limit in average steps; the longer one applies
 _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing a "no step" note in the status
 RETIRED = -1  # in checkpoints, the id under which the learners that departed long ago are summed up
 _MIN_DEPARTED = 16  # departed learners that are kept individually
-_RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed
+RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed, and an incomplete run ends without it
 
 
 class Request(NamedTuple):
@@ -127,6 +127,12 @@ class Member:
         if event in states.ACTIVITY_TRANSITIONS:
             self.activity = next_state(states.ACTIVITY_TRANSITIONS, self.activity, event)
 
+    def begin_delivery(self, now: float) -> None:
+        """Have the learner's remaining steps merged now, without waiting until their fragments are due."""
+        if self.connection in LINKED:
+            self.to_merge = set(range(len(self.fragments)))
+            self.leaving_at = now
+
     def hold(self, fragment_index: int, version: Version | None) -> None:
         """Record which version of a fragment the learner has. ``None`` means that it has no usable version."""
         held = self.fragments[fragment_index]
@@ -143,6 +149,10 @@ class Member:
         """How long the learner may take to answer a request: one step, and the time in transit."""
         upload_seconds = max((request.upload_seconds for request in self.requests.values()), default=0.0)
         return self.step_seconds + max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
+
+    @property
+    def tokens_per_second(self) -> float:
+        return self.tokens / self.steps / self.step_seconds
 
     @property
     def num_late_requests(self) -> int:
@@ -262,7 +272,7 @@ class Members(dict[int, Member]):
     def has_departed(self, member: Member, now: float) -> bool:
         """Return whether a learner's process is not expected to connect again."""
         if member.connection is Connection.ABSENT and member.instruction in STARTED:
-            return now >= member.absent_since + max(_RETURN_SECONDS, self._config.link_timeout_seconds)
+            return now >= member.absent_since + max(RETURN_SECONDS, self._config.link_timeout_seconds)
         return member.connection not in LINKED
 
     def quorum(self) -> int:

@@ -347,14 +347,15 @@ class OpenRounds:
         if round.final or (round.quorum_at is None and len(round.updates) < max(quorum, round.num_late + 1)):
             return math.inf
         step_seconds = self._members.pace_seconds
+        interval_seconds = self._traffic.plan.interval * step_seconds
         if round.quorum_at is None:
             round.quorum_at = now
             slowest = max(member.answer_seconds for member in waiting)
-            round.grace_seconds = self._pace.grace_seconds(step_seconds=step_seconds, slowest_seconds=slowest)
+            round.grace_seconds = self._pace.grace_seconds(step_seconds, slowest, interval_seconds)
             self._pace.quorum_seconds.add(now - round.opened_at)
         if now >= round.quorum_at + round.grace_seconds:
             next_update_at = max(member.answered_at + member.answer_seconds for member in waiting)
-            extended = min(next_update_at - round.quorum_at, self._pace.max_grace_seconds(step_seconds))
+            extended = min(next_update_at - round.quorum_at, self._pace.max_grace_seconds(interval_seconds))
             round.grace_seconds = max(round.grace_seconds, extended)
         return round.quorum_at + round.grace_seconds
 

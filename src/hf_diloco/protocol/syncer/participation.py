@@ -9,9 +9,9 @@ from enum import Enum
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.requests import ANSWER_STEPS
 
 _LOW_SHARE = 0.75
-_MIN_NEW_STEPS = 2  # since a fragment's last merge; a single step may have ended after the round had closed
 _SLOW_FACTOR = 2.0  # times the step of the fastest learner
 # A period is long enough that neither a few merges nor a briefly overloaded host decide its share.
 _PERIOD_MERGES = 16
@@ -83,7 +83,7 @@ class Participation:
             (self._cause(member, fragment_index, fastest_seconds), member.learner_id)
             for member in training
             if member.learner_id not in merged
-            and member.steps >= before.get(member.learner_id, member.steps) + _MIN_NEW_STEPS
+            and member.steps >= before.get(member.learner_id, member.steps) + ANSWER_STEPS
         ]
         for tally in (self._period, self.total):
             tally.num_merges += 1

@@ -15,7 +15,7 @@ from hf_diloco.protocol.syncer.members import Member, Request
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
 
-_ANSWER_STEPS = 2  # until a learner has certainly read a fragment: the request may just miss the end of a step
+ANSWER_STEPS = 2  # until a learner has certainly read a fragment: the request may just miss the end of a step
 _MAX_WAIT = 0.25  # of an interval, for which an update that was requested ahead of time waits for its round
 
 
@@ -50,7 +50,7 @@ class Requests:
         Otherwise the request is withdrawn, and the learner's next update includes the same steps.
         """
         request = member.requests[fragment_index]
-        was_read = member.steps >= request.steps + _ANSWER_STEPS + member.apply_lag_steps
+        was_read = member.steps >= request.steps + ANSWER_STEPS + member.apply_lag_steps
         is_measured = member.upload_meter.seconds_per_byte is not None
         if accepts_late_updates(self._config) and is_measured and (was_read or request.upload_seconds):
             member.requests[fragment_index] = request._replace(is_late=True)
@@ -81,7 +81,7 @@ class Requests:
             return min(member.to_merge.intersection(askable), default=None)
         if all(index in member.asked_ahead or not held.reachable for index, held in enumerate(member.fragments)):
             member.asked_ahead.clear()
-        answer_steps = _ANSWER_STEPS * member.step_seconds / self._traffic.step_seconds
+        answer_steps = ANSWER_STEPS * member.step_seconds / self._traffic.step_seconds
         transit_seconds = max(self._traffic.upload_seconds(member), member.return_trip_seconds.get())
         lead_steps = answer_steps + transit_seconds / self._traffic.step_seconds
         waits = [

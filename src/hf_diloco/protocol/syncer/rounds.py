@@ -9,6 +9,7 @@ messages cannot leave work undone. Messages from unknown learners or about unkno
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -130,7 +131,7 @@ class Rounds:
             member.transition(Event.LEAVES)
         self.supplier = Supplier(self.members, self.traffic)
         self._num_awaited = config.expected_learners  # at the start
-        self._first_healed_at: float | None = None
+        self._starts_at = math.inf  # at the latest
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
         self.wake_at: float | None = None  # the next time at which to call `tick`
         self._actions: list[Action] = []
@@ -215,7 +216,7 @@ class Rounds:
         for fragment_index in fragment_indices:
             member.fragments[fragment_index].reachable = is_up
             member.fragments[fragment_index].in_flight = None
-            member.requests.pop(fragment_index, None)
+            member.requests.pop(fragment_index, None)  # an open round asks again
         self._to_publish.update(fragment_indices)
 
     def tick(self, now: float) -> list[Action]:
@@ -247,10 +248,9 @@ class Rounds:
 
     def _dispatch(self, member: Member, message: ms.Message, now: float) -> None:
         self.traffic.record(member, message, now)
-        if isinstance(message, ms.Update | ms.Applied | ms.NeedFull):
-            self._dispatch_for_fragment(member, message, now)
-            return
         match message:
+            case ms.Update() | ms.Applied() | ms.NeedFull() if 0 <= message.fragment_index < len(self.current):
+                self._dispatch_for_fragment(member, message, now)
             case ms.Supplied():
                 self._on_supplied(message)
             case ms.Progress():
@@ -260,17 +260,15 @@ class Rounds:
             case ms.DataRequest():
                 member.transition(Event.LACKS_DATA if message.is_waiting else Event.HAS_DATA)
                 if message.is_waiting and not message.is_settled and not member.to_merge:
-                    self._on_leaving(member, now)  # the clock may not advance, so its merges would never fall due
+                    member.begin_delivery(now)  # the clock may not advance, so its merges would never fall due
             case ms.Leaving():
                 member.transition(Event.ANNOUNCES_LEAVING)
-                self._on_leaving(member, now)
+                member.begin_delivery(now)
             case ms.Goodbye():
                 self._on_goodbye(member, message, now)
 
     def _dispatch_for_fragment(self, member: Member, message: ms.Update | ms.Applied | ms.NeedFull, now: float) -> None:
         index = message.fragment_index
-        if not 0 <= index < len(self.current):
-            return
         match message:
             case ms.Update():
                 self._on_update(member, message, now)
@@ -298,11 +296,8 @@ class Rounds:
                 member.hold(fragment_index, version if version.incarnation > 0 else None)
         for held, rounding in zip(member.fragments, hello.roundings, strict=False):
             held.is_rounded = rounding is not None
-        for fragment_index, held in enumerate(member.fragments):
-            held.in_flight = None
-            held.reachable = fragment_index not in self._remote_fragments
-        self._to_publish.update(range(len(self.current)))
-        member.requests.clear()  # the open rounds ask again
+        for fragment_index in range(len(self.current)):
+            self._reconnect(member, [fragment_index], fragment_index not in self._remote_fragments)
         self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
@@ -326,11 +321,6 @@ class Rounds:
         member = self.members[learner_id] = Member(learner_id, incarnation, fragments)
         member.upload_meter.set_layout(self.config.num_fragments, self.config.syncer_shards)
         return member
-
-    def _on_leaving(self, member: Member, now: float) -> None:
-        if member.connection in LINKED:
-            member.to_merge = set(range(len(self.current)))
-            member.leaving_at = now
 
     def _on_goodbye(self, member: Member, message: ms.Goodbye, now: float) -> None:
         if member.connection in LINKED:
@@ -361,7 +351,7 @@ class Rounds:
         if message.finished:
             was_stopped_early = member.instruction is Instruction.STOP and self.traffic.upload_seconds(member) > 0
             if member.activity is Activity.ACTIVE and (was_stopped_early or not self.traffic.is_awaited(member)):
-                self._on_leaving(member, now)  # so that it delivers while the others still train
+                member.begin_delivery(now)  # so that it delivers while the others still train
             member.transition(Event.FINISHES)
             if not message.is_ahead:
                 member.final_steps = message.steps
@@ -436,7 +426,6 @@ class Rounds:
         self._open_start_gate(now)
         self.members.refresh(now)
         self.traffic.refresh(self.outer_step, self._due.wanted_interval)
-        self._pace.interval = self.traffic.plan.interval
         self._advance_clock()
         self._finish(now)
         self._advance_rounds(now)
@@ -477,7 +466,7 @@ class Rounds:
                     return  # its shard is restarting
             self._final.add(index)
         if not self.open_rounds.opened:
-            self._actions += self._ending.save()
+            self._actions.append(self._ending.save())
 
     def _retire(self, now: float) -> None:
         for member in self.members.retire(now, self.open_rounds.involve):
@@ -490,8 +479,7 @@ class Rounds:
 
     def _take_version(self, round: OpenRound, now: float) -> None:
         fragment_index = round.fragment_index
-        previous = self.current[round.fragment_index]
-        self._previous[fragment_index] = previous
+        self._previous[fragment_index] = self.current[fragment_index]
         self.current[fragment_index] = Version(self.incarnation, round.outer_step)
         self._to_publish.add(fragment_index)
         self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
@@ -518,14 +506,12 @@ class Rounds:
         if self.started and all(member.instruction in STARTED for member in self.members.values()):
             return
         healed = [member for member in self.members.connected() if member.healed]
-        if healed and self._first_healed_at is None:
-            self._first_healed_at = now
-        if not self.started and self._first_healed_at is not None and healed:
-            late = now >= self._first_healed_at + self.config.start_timeout_seconds
+        if healed and not self.started:
+            self._starts_at = min(self._starts_at, now + self.config.start_timeout_seconds)
             # The first merges should fit the links, but one that is slow to measure must not hold up a fast one.
             rates = [member.upload_meter.seconds_per_byte for member in healed if not member.upload_meter.is_probing]
             is_measured = len(rates) >= self._num_awaited or 0.0 in rates
-            self.started = (len(healed) >= self._num_awaited and is_measured) or late
+            self.started = (len(healed) >= self._num_awaited and is_measured) or now >= self._starts_at
         if self.started and self.phase is RunPhase.TRAINING:
             for member in healed:
                 if member.instruction not in STARTED:
@@ -543,11 +529,10 @@ class Rounds:
             # Waiting for a quorum of one is not reported.
             waits = self.phase is RunPhase.TRAINING and num_training < quorum > 1
             return {"learners_needed": quorum, "learners_here": num_training} if waits else {}
-        opens_at = None if self._first_healed_at is None else self._first_healed_at + self.config.start_timeout_seconds
         return {
             "learners_needed": self._num_awaited,
             "learners_here": sum(member.healed for member in self.members.connected()),
-            "starts_in_seconds": None if opens_at is None else max(opens_at - now, 0.0),
+            "starts_in_seconds": None if self._starts_at == math.inf else max(self._starts_at - now, 0.0),
         }
 
     def _advance_clock(self) -> None:
@@ -596,9 +581,9 @@ class Rounds:
 
     def _next_deadline(self, now: float) -> float | None:
         deadlines = self.open_rounds.deadlines() + self._ending.deadlines() + self.members.deadlines()
-        if not self.started and self._first_healed_at is not None:
-            deadlines.append(self._first_healed_at + self.config.start_timeout_seconds)
-        return min((deadline for deadline in deadlines if deadline > now), default=None)
+        if not self.started:
+            deadlines.append(self._starts_at)
+        return min((deadline for deadline in deadlines if now < deadline < math.inf), default=None)
 
 
 if not TYPE_CHECKING:

@@ -134,11 +134,7 @@ def _is_paused(member: Member, now: float) -> bool:
 
 
 def _count_learners(working: list[Member]) -> int:
-    speeds = [_tokens_per_second(member) for member in working if member.steps]
+    speeds = [member.tokens_per_second for member in working if member.steps]
     least = _MIN_SPEED * statistics.fmean(speeds) if speeds else 0.0
     num_slow = sum(speed < least for speed in speeds)
     return max(len(working) - num_slow, 1)
-
-
-def _tokens_per_second(member: Member) -> float:
-    return member.tokens / member.steps / member.step_seconds

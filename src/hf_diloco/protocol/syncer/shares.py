@@ -72,7 +72,7 @@ class WorkShares:
     def _token_rates(self, updates: Mapping[int, Update]) -> dict[int, float]:
         """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
         others = [one for one in self._members.working if one.learner_id not in updates and self._is_awaited(one)]
-        rates = {one.learner_id: one.tokens / one.steps / one.step_seconds for one in others if one.steps}
+        rates = {one.learner_id: one.tokens_per_second for one in others if one.steps}
         for learner_id, update in updates.items():
             if update.diverged_at is None:
                 rates[learner_id] = update.tokens / update.steps / self._members[learner_id].step_seconds
