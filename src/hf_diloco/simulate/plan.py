@@ -21,7 +21,6 @@ from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.link_policy import (
-    MAX_LOAD,
     PRECISE_FORMAT,
     SMALLEST_FORMAT,
     LinkSteps,
@@ -175,7 +174,7 @@ class Needs:
         self.upload_format = self.links.uploads[0].wire_format
         self.uploads = sum(encoded_size(size, self.upload_format) for size in sizes)  # one of each fragment
         self.merges = sum(encoded_size(size, self.links.download_format) for size in sizes)
-        is_slow = link.download * relative_size("fp32") / MAX_LOAD > self.sync_every
+        is_slow = not link.download_fits(relative_size("fp32"), self.sync_every)
         rounded_format = max(PRECISE_FORMAT, self.links.download_format, key=relative_size)
         late_format = rounded_format if is_slow and allows_lagging(config) else "fp32"
         self.late_join = sum(encoded_size(size, late_format) for size in sizes)

@@ -57,4 +57,5 @@ def _awaited_learners(run: RunCoordinator, now: float) -> list[int]:
     """Return the learners that are connected, or have just lost their connection without a goodbye."""
     members = run.rounds.members
     returning = {who for who in members.may_return(now) if not run.ledger.account(who).has_ended}
-    return sorted((members.linked(set(members)) | returning) - {run.evaluations.final.staying})
+    connected = {member.learner_id for member in members.connected()}
+    return sorted((connected | returning) - {run.evaluations.final.staying})

@@ -40,6 +40,10 @@ class LinkSteps(NamedTuple):
         round_trip = (upload + download) / num_fragments
         return max(upload / MAX_LOAD, download / MAX_LOAD, _MIN_ROUND_TRIPS * round_trip)
 
+    def download_fits(self, size: float, interval: float) -> bool:
+        """Return whether this multiple of the model in bf16 can be downloaded once every ``interval`` steps."""
+        return self.download * size / MAX_LOAD <= interval
+
 
 class UploadPlan(NamedTuple):
     """The choices for one learner."""

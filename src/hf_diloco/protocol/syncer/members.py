@@ -111,10 +111,10 @@ class Member:
     download_seconds_per_byte: float | None = None  # as it last reported
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
-    can_help: bool = True  # its link is fast enough for its work to be worth merging
-    probed_at: float = -math.inf  # if not, the outer step at which that link was last measured
+    is_too_slow: bool = False  # its link needs too many merge intervals for an update
+    is_too_late: bool = False  # its updates would arrive after the end of the run
+    probed_at: float = -math.inf  # in either case, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
-    is_too_late: bool = False  # its updates would arrive after the end of the run, so it cannot help either
     made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
     final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
 
@@ -143,6 +143,11 @@ class Member:
     def healed(self) -> bool:
         """Whether the learner has received every fragment at least once."""
         return self.num_held == len(self.fragments)
+
+    @property
+    def can_help(self) -> bool:
+        """Whether the learner's link is fast enough for its work to be worth merging."""
+        return not (self.is_too_slow or self.is_too_late)
 
     @property
     def answer_seconds(self) -> float:
@@ -230,15 +235,19 @@ class Members(dict[int, Member]):
         self._num_retired = 0  # of those that left permanently
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         self.working: list[Member] = []  # likewise; see :meth:`_is_working`
-        # the present learner with the K-th largest global step, or the slowest if fewer than K are present
+        self.pace_candidates: list[Member] = []  # the present learners that the clock and the link plan may follow
+        # the candidate with the K-th largest global step, or the slowest if there are fewer than K
         self.pace_setter: Member | None = None
         self.suspended_until: float | None = None  # see `Rounds.suspend`
 
     def refresh(self, now: float) -> None:
-        """Recompute ``present`` and ``pace_setter``, which are cached because a run may have hundreds of learners."""
+        """Recompute the lists and ``pace_setter``, which are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
-        training = [one for one in self.present if one.can_help and one.activity not in OUT_OF_WORK] or self.present
-        first = heapq.nlargest(self._config.min_quorum, training, key=lambda member: member.global_step)
+        helping = [one for one in self.present if one.can_help and one.activity is not Activity.FINISHED_EARLY]
+        if len(helping) < self._config.min_quorum:
+            helping = self.present
+        self.pace_candidates = [one for one in helping if one.activity not in OUT_OF_WORK] or helping
+        first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
         self.working = [member for member in self.values() if self._is_working(member, now)]
 
@@ -307,9 +316,6 @@ class Members(dict[int, Member]):
     def connected(self) -> list[Member]:
         """Return the learners that can be reached."""
         return [member for member in self.values() if member.connection in LINKED]
-
-    def linked(self, learner_ids: set[int]) -> set[int]:
-        return {learner_id for learner_id in learner_ids if self[learner_id].connection in LINKED}
 
     def deadlines(self) -> list[float]:
         """Return the times at which a learner becomes idle or times out."""

@@ -54,8 +54,7 @@ class Supplier:
     def request(self, now: float) -> list[Send | ReplaceSupplier]:
         """Return the actions that begin the upload or move it to another learner, if any."""
         if self._learner_id is None:
-            linked = self._members.linked(set(self._members))
-            return [self._ask(min(linked), now)] if linked else []
+            return [self._ask(min(self._hellos), now)] if self._hellos else []
         if self._asked_at is None:
             return []
         seconds = {}

@@ -10,7 +10,6 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.link_meter import NOISE_SECONDS
 from hf_diloco.protocol.messages import Message, Probe, Stamped
 from hf_diloco.protocol.syncer.link_policy import (
-    MAX_LOAD,
     LinkPlan,
     LinkSteps,
     UploadPlan,
@@ -19,7 +18,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     plan_links,
     relative_size,
 )
-from hf_diloco.protocol.syncer.member_states import FINISHED, OUT_OF_WORK, Activity, Connection
+from hf_diloco.protocol.syncer.member_states import FINISHED, Connection
 from hf_diloco.protocol.syncer.members import Member, Members
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -45,7 +44,7 @@ class Traffic:
         self.model_bytes = 0  # in bf16
         self._links: dict[int, LinkSteps] = {}
         self._planned_for: object = None  # the arguments of the last `plan_links`
-        self._refreshed_for: tuple[int, list[int]] | None = None  # the outer step and the present learners
+        self._refreshed_for: tuple[int, list[int]] | None = None  # the outer step and the pace candidates
 
     def set_model(self, shapes: Iterable[Sequence[int]]) -> None:
         """Set the size of the model from the shapes of its trainable tensors."""
@@ -63,25 +62,21 @@ class Traffic:
         """Plan again if the links have changed. ``wanted_interval`` is the merge interval on unlimited links."""
         if self._members.suspended_until is not None:
             return  # the slowest learner is the last to leave, which must not make it the one that sets the pace
-        helping = [one for one in self._members.present if one.can_help and one.activity is not Activity.FINISHED_EARLY]
-        if len(helping) < self._config.min_quorum:
-            helping = self._members.present
-        working = [member for member in helping if member.activity not in OUT_OF_WORK] or helping
-        present = [member.learner_id for member in working]
-        if self._refreshed_for == (outer_step, present):
+        candidates = [member.learner_id for member in self._members.pace_candidates]
+        if self._refreshed_for == (outer_step, candidates):
             return
-        self._refreshed_for = outer_step, present
-        if step_times := [member.step_seconds for member in working if member.steps]:
+        self._refreshed_for = outer_step, candidates
+        if step_times := [member.step_seconds for member in self._members.pace_candidates if member.steps]:
             self.step_seconds = heapq.nsmallest(self._config.min_quorum, step_times)[-1]
         measured = [member for member in self._members.connected() if not member.upload_meter.is_probing]
         links = {member.learner_id: self._link_steps(member) for member in measured}
-        idle = links.keys() - present
+        idle = links.keys() - candidates
         if (links, wanted_interval, idle) != self._planned_for:
             self._links = links
             self._planned_for = links, wanted_interval, idle
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle)
         for member in measured:
-            member.can_help = self.upload_plan(member).needed_speedup is None and not member.is_too_late
+            member.is_too_slow = self.upload_plan(member).needed_speedup is not None
         if self._config.is_automatic("sync_every"):
             self.min_interval = self.plan.min_interval
         self._interval = max(wanted_interval, self.plan.min_interval)
@@ -114,10 +109,6 @@ class Traffic:
             return member.can_help
         return not member.upload_meter.is_probing and self.upload_plan(member).is_awaited
 
-    def delivery_steps(self, member: Member) -> float:
-        """Return how many steps a learner's link needs to deliver an update of every fragment."""
-        return self.upload_seconds(member) * self._config.num_fragments / self.step_seconds
-
     def is_free(self, member: Member, now: float, num_planned: int = 0) -> bool:
         """Return whether an update that is requested now, after ``num_planned`` others, would not wait for the link."""
         if member.to_merge or member.activity in FINISHED:
@@ -132,7 +123,7 @@ class Traffic:
 
     def download_fits(self, member: Member, size: float) -> bool:
         """Return whether a learner can download this multiple of the model in bf16 between two merges."""
-        return self._link_steps(member).download * size / MAX_LOAD <= self._interval
+        return self._link_steps(member).download_fits(size, self._interval)
 
     def has_slow_download(self, member: Member) -> bool:
         """Return whether a learner that misses a merge lags, because whole fragments would take too long."""

@@ -56,14 +56,12 @@ class Deliveries:
         """Decide whether a learner is too late, and tell both terminals if it cannot help."""
         if self._rounds.phase is not RunPhase.TRAINING or self._rounds.members.suspended_until is not None:
             return
-        was_too_late, member.is_too_late = member.is_too_late, self._is_too_late(member, now)
-        needed_speedup = self._rounds.traffic.upload_plan(member).needed_speedup
-        if member.is_too_late != was_too_late:
-            member.can_help = needed_speedup is None and not member.is_too_late
+        member.is_too_late = self._is_too_late(member, now)
         if member.can_help or self._told.get(member.learner_id) == member.incarnation:
             return
         self._told[member.learner_id] = member.incarnation
         reason = "its updates would arrive after the end of the run"
+        needed_speedup = self._rounds.traffic.upload_plan(member).needed_speedup
         if needed_speedup is not None:
             reason = f"it must be {needed_speedup:.1f} times as fast"
         text = (
@@ -103,7 +101,8 @@ class Deliveries:
         return quicker if len(quicker) >= config.min_quorum else []
 
     def _delivery_seconds(self, member: Member) -> float:
-        return self._rounds.traffic.delivery_steps(member) * self._rounds.traffic.step_seconds
+        """Return how long a learner's link needs to deliver an update of every fragment."""
+        return self._rounds.traffic.upload_seconds(member) * len(member.fragments)
 
     def _work_left(self, member: Member, now: float) -> float:
         if self._run_spec.length.unit is Unit.EPOCHS:
