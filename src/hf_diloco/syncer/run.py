@@ -471,8 +471,7 @@ class RunCoordinator:
         for merge in merges:
             self.data.record_merge(merge)
             if merge.participants:
-                members = self.rounds.members.values()
-                self.health.record_merge(merge, members, time.monotonic(), self.rounds.traffic.is_awaited)
+                self.health.record_merge(merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited)
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
     def _perform(self, actions: Iterable[Action]) -> None:

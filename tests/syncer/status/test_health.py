@@ -13,7 +13,7 @@ from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.loss_spikes import SpikeDetector
 from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
-from hf_diloco.protocol.syncer.members import HeldFragment, Member
+from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import LearnerStatus, Status
@@ -47,13 +47,17 @@ class Run:
 
     def train(self, merged=range(4), loss=lambda step: None):
         participants = [events.Participant(learner_id=who, update_id="a/1", steps=8, tokens=8) for who in merged]
+        members = Members(SyncerConfig())
+        members.update(enumerate(self.members))
         for step in range(1, 101):
             for member in self.members:
                 member.steps = int(step * STEP_SECONDS / member.step_seconds)
+                member.progressed_at = member.steps * member.step_seconds
                 self.ledger.account(member.learner_id).loss = loss(step)
             at, index = Version(1, step), step % NUM_FRAGMENTS
             merge = events.Round(round=at, fragment_index=index, version=at, digest="", participants=participants)
-            self.health.record_merge(merge, self.members, step * STEP_SECONDS)
+            members.refresh(step * STEP_SECONDS)
+            self.health.record_merge(merge, members, step * STEP_SECONDS)
         self.health.describe(status := Status(state="training"))
         return status
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.loss_spikes import Spike, SpikeDetector
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, OUT_OF_WORK
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
+from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.participation import Participation
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import checkpoints_by_step
@@ -40,13 +40,14 @@ class RunHealth:
     def record_merge(
         self,
         merge: events.Round,
-        members: Collection[Member],
+        members: Members,
         now: float,
         is_awaited: Callable[[Member], bool] = lambda _: True,
     ) -> None:
         """Examine a merge, given all learners of the run. Only those that merges wait for can miss one."""
-        connected = [member for member in members if member.connection in LINKED and member.activity not in FINISHED]
-        self._count_participants(merge, list(filter(is_awaited, connected)), now)
+        awaited = [member for member in members.working if member.connection in LINKED and is_awaited(member)]
+        self._count_participants(merge, awaited, now)
+        connected = [member for member in members.connected() if member.activity not in FINISHED]
         losses = {member.learner_id: self._ledger.account(member.learner_id).loss for member in connected}
         if spike := self._spikes.add(merge.version.outer_step, losses):
             self._num_spikes += 1
@@ -55,16 +56,11 @@ class RunHealth:
                 f"{spike.last_usual_step:,}. {self._rollback_advice(spike)}"
             )
 
-    def _count_participants(self, merge: events.Round, connected: list[Member], now: float) -> None:
+    def _count_participants(self, merge: events.Round, awaited: list[Member], now: float) -> None:
         previous_at = self._merged_at.get(merge.fragment_index, now)
         self._merged_at[merge.fragment_index] = now
-        training = [
-            member
-            for member in connected
-            if member.state(now) == "training"
-            and member.activity not in OUT_OF_WORK
-            and self._ledger.account(member.learner_id).refused[0] <= previous_at  # faults have their own warnings
-        ]
+        # Faults have their own warnings.
+        training = [member for member in awaited if self._ledger.account(member.learner_id).refused[0] <= previous_at]
         merged = {participant.learner_id for participant in merge.participants}
         period = self._participation.add(merge.fragment_index, merged, training, step=merge.version.outer_step, now=now)
         if period is not None and now >= self._warn_at and (warning := period.warning()):
