@@ -3,13 +3,13 @@
 import pytest
 
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.learner.local_fragment import LocalFragment, SentUpdate
+from hf_diloco.protocol.learner.local_fragment import LocalFragment, PendingUpdate, SentUpdate
 
 pytestmark = pytest.mark.fast
 
 
-@pytest.mark.parametrize("has_sent", [False, True])
-def test_model_moves_with_its_anchor_once_their_distance_is_sent(has_sent):
+@pytest.mark.parametrize("stage", ["unread", "encoding", "sent"])
+def test_model_moves_with_its_anchor_once_their_distance_is_read(stage):
     version = ms.Version(1, 12)
     update = ms.Update(
         round=ms.RoundId(1, 3),
@@ -23,11 +23,13 @@ def test_model_moves_with_its_anchor_once_their_distance_is_sent(has_sent):
         diverged_at=1,
     )
     fragment = LocalFragment(0, anchor=0.0, version=version, diverged_at=1)
-    fragment.shipped = SentUpdate(update) if has_sent else None
+    fragment.shipped = SentUpdate(update) if stage == "sent" else None
+    ask = ms.Ask(round=update.round, fragment_index=0, version=version)
+    fragment.cut = PendingUpdate(ask, 0.0, 0.0, version, diverged_at=1) if stage == "encoding" else None
     other = ms.Publication(
         fragment_index=0, version=ms.Version(1, 25), base=version, merged_updates=(), closed_round=None
     )
     fragment.publish(other, learner_id=1)
-    assert fragment.keeps_local(14, 24) != has_sent
-    fragment.record_arrival(14, keeps_local=not has_sent)
+    assert fragment.keeps_local(14, 24) == (stage == "unread")
+    fragment.record_arrival(14, keeps_local=stage == "unread")
     assert fragment.diverged_at == 1

@@ -243,12 +243,13 @@ class LocalFragment:
 
     @property
     def _is_distance_in_transit(self) -> bool:
-        """Whether a diverged update was sent, and the pending global update does not include it yet.
+        """Whether a diverged update was read or sent, and the pending global update does not include it yet.
 
         The model then has to move with its anchor. Otherwise, applying that update's merge would undo those in between.
         """
         assert self.arrival is not None
-        return self.arrival.merged is None and self.shipped is not None and self.shipped.update.diverged_at is not None
+        outgoing = self.cut or (self.shipped.update if self.shipped else None)
+        return self.arrival.merged is None and outgoing is not None and outgoing.diverged_at is not None
 
     def keeps_local(self, steps: int, sync_every: int) -> bool:
         """Return whether the pending global update must leave the model as it is, because the two have diverged."""
