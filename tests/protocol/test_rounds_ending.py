@@ -200,6 +200,14 @@ def test_learner_that_joins_after_run_ends_receives_final_parameters():
     assert syncer.rounds.done(syncer.now + syncer.rounds.config.link_timeout_seconds)
 
 
+def test_syncer_waits_for_a_long_download_until_the_learner_falls_silent():
+    syncer = finished_run().join(4)
+    syncer.now = 500.0
+    syncer.send(4, ms.Alive())
+    assert not syncer.rounds.done(1099.9)
+    assert syncer.rounds.done(1100.0)
+
+
 def test_syncer_shutdown_times_out_on_unresponsive_learner():
     syncer = Syncer(1, link_timeout_seconds=10)
     syncer.step(0, 20, finished=True)

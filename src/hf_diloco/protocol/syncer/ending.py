@@ -202,6 +202,8 @@ class Ending:
     def _waits_until(self, member: Member) -> float:
         """Return the time at which to stop waiting for a learner that is connected but unresponsive."""
         active_at = max(self._saved_at, member.linked_at, member.applied_at)
+        if member.instruction is Instruction.WAIT and any(held.in_flight for held in member.fragments):
+            active_at = max(active_at, member.alive_at)  # it is downloading, and one fragment may take any time
         return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS, IDLE_STEPS * member.step_seconds)
 
     def deadlines(self) -> list[float]:
