@@ -97,14 +97,24 @@ def test_schedule_by_epochs_follows_the_data_of_all_learners():
     assert run.run_spec.config.total_steps == 200, "the estimate does not overwrite the setting"
 
 
-def test_sites_with_their_own_datasets_follow_one_schedule():
-    (fast, slow), run = start(1.0, 2.0, data=DataSpec("data", "random", 40, 1, num_epochs=1), expected_learners=2)
+def train_two_sites(*step_seconds):
+    models, run = start(*step_seconds, data=DataSpec("data", "random", 40, 1, num_epochs=1), expected_learners=2)
     site = run.processes[1]
     site.hello = replace(site.hello, data=site.hello.data._replace(dataset="own"))
     site.progress.hello_with(site.hello.data)
     run.cut(1, 0)
     finish(run)
+    return models
+
+
+def test_sites_with_their_own_datasets_follow_one_schedule():
+    fast, slow = train_two_sites(1.0, 2.0)
     assert [fast.steps[-1], slow.steps[20], slow.steps[-1]] == pytest.approx([30, 30, 39], abs=2)
+
+
+def test_site_with_much_longer_steps_does_not_lag_behind_the_schedule():
+    fast, slow = train_two_sites(1.0, 6.0)
+    assert slow.steps[3:7] == pytest.approx(fast.steps[18::6], abs=1)
 
 
 LENGTHS = {

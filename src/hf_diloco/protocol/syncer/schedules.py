@@ -82,7 +82,16 @@ class Schedules:
         if abs(progress - self._announced) < _PRECISION:
             return []
         self._announced = progress
-        return [member for member in self._members.connected() if _is_paused(member, now)]
+        return [member for member in self._members.connected() if self._is_paused(member, now)]
+
+    def _is_paused(self, member: Member, now: float) -> bool:
+        if member.progressed_at is None or member.activity in FINISHED:
+            return member.instruction is Instruction.WAIT and not member.global_step
+        step_seconds = member.step_seconds
+        learner = self._learners.get(member.learner_id)
+        if learner is not None and learner.held.num_datasets > 1:  # it extrapolates only one step of a faster learner
+            step_seconds = min(step_seconds, self._members.pace_seconds)
+        return now > member.progressed_at + max(_PAUSE_SECONDS, _PAUSE_STEPS * step_seconds)
 
     def announce(self, member: Member, run: Schedule, merged_at: int) -> SetSchedule:
         """Return the schedule for a learner that pauses, which replaces any that it has not yet applied."""
@@ -125,12 +134,6 @@ def _differs(held: Schedule, wanted: Schedule) -> bool:
     return wanted != held._replace(
         progress=wanted.progress, progress_per_step=wanted.progress_per_step, min_global_step=0
     )
-
-
-def _is_paused(member: Member, now: float) -> bool:
-    if member.progressed_at is None or member.activity in FINISHED:
-        return member.instruction is Instruction.WAIT and not member.global_step
-    return now > member.progressed_at + max(_PAUSE_SECONDS, _PAUSE_STEPS * member.step_seconds)
 
 
 def _count_learners(working: list[Member]) -> int:
