@@ -99,6 +99,7 @@ class Member:
     step_seconds: float = 1.0
     progressed_at: float | None = None  # when it last reported a new inner step
     alive_at: float = -math.inf  # when it last reported that it works, which it also does without steps
+    is_hung: bool = False  # those reports have ceased; set by `syncer.learners.hangs`
     to_merge: set[int] = field(default_factory=set)  # if it is leaving, the fragments that may have unmerged steps
     leaving_at: float = math.inf  # when it announced that it is leaving
     return_trip_seconds: Average = field(default_factory=Average)
@@ -171,7 +172,7 @@ class Member:
 
     def present(self, now: float) -> bool:
         """Return whether the learner can take part in a round."""
-        if not (self.connection in LINKED and self.instruction in IN_ROUNDS and self.healed):
+        if self.is_hung or not (self.connection in LINKED and self.instruction in IN_ROUNDS and self.healed):
             return False
         if self.progressed_at is not None and now < self.progressed_at + IDLE_SECONDS:
             return True  # the usual case, which is checked for every learner after every message
@@ -181,7 +182,7 @@ class Member:
     def hangs(self, now: float) -> bool:
         """Return whether the learner is connected but is not training, finishing or leaving."""
         waits = self.activity in FINISHED or self.to_merge or self.instruction in RELEASED
-        return self.connection in LINKED and not waits and not self.present(now)
+        return self.connection in LINKED and (self.is_hung or not (waits or self.present(now)))
 
     def may_be_asked(self, fragment_index: int) -> bool:
         """Return whether the learner is reachable and has applied the merge of its last update to this fragment."""
