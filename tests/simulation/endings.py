@@ -16,7 +16,7 @@ CASES = [
     f"{ending}/{third}"
     for ending in (*_BY_LENGTH, "stop", "early-stopping", "preemption")
     for third in ("slow", "absent", "returned")
-] + ["stop/slow-upload"]
+] + ["stop/slow-upload", "steps/hung", "epochs/hung"]
 _NUM_STEPS = 44  # until the ending begins
 _OUTAGE_STEPS = 38  # long enough for a learner to diverge
 _SHORT_OUTAGE_STEPS = 8
@@ -80,6 +80,8 @@ def _disturb_third(run: Run, how: str) -> None:
         network.partition(learner.name, _SHORT_OUTAGE_STEPS * run.world.scenario.step_seconds)
     elif how == "absent":
         learner.kill()
+    elif how == "hung":
+        run.learners[learner].hangs_when_waiting = True
     else:
         network.partition(learner.name, _OUTAGE_STEPS * run.world.scenario.step_seconds)
 

@@ -96,6 +96,7 @@ class Script:
     steps: list[Step]  # shared by all learners
     pause_seconds: float = 0.0  # added to the next step
     num_faulty_steps: int = 0  # the next steps write NaN
+    hangs_when_waiting: bool = False  # for data or for the final merges, and no launcher kills it
     leaves: bool = False
     is_early_stop: bool = False  # it leaves because it considers the training done
     ends_loop: bool = False  # instead of leaving, it waits for the final model
@@ -168,6 +169,8 @@ class Script:
 
     def _train(self, member: membership.Membership, model: Marks, state: TrainerState) -> None:
         while not member.has_ended:
+            if self.hangs_when_waiting:
+                member.learner._exchange.pause = lambda **_: scheduler.sleep(1e9)
             if member.stop_requested:
                 member.shutdown.drain()
                 self._save(member, model, state)

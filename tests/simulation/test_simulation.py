@@ -29,4 +29,4 @@ def test_many_runs_survive_random_faults_and_every_check_applies():
 
 @pytest.mark.long
 def test_no_ending_harms_the_model():
-    assert len(simulate("endings")) == 19
+    assert len(simulate("endings")) == 21

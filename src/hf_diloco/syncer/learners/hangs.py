@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
-from hf_diloco.protocol.syncer.member_states import LINKED, RELEASED, STARTED
+from hf_diloco.protocol.syncer.member_states import IN_ROUNDS, LINKED, RELEASED, STARTED
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
 from hf_diloco.storage.tape import Tape
 
@@ -15,33 +16,39 @@ class Hangs:
     """Tracks when each learner last showed progress.
 
     A live connection proves nothing, because background threads keep it open. A learner that evaluates, compiles
-    or waits for a busy DataLoader worker takes no steps either, but sends ``Alive`` messages.
+    or waits for a busy DataLoader worker takes no steps either, but sends ``Alive`` messages. So does one that waits
+    for data or for the final merges. Nothing waits for a hung learner until it shows progress again.
     """
 
     def __init__(self, members: Mapping[int, Member], tape: Tape) -> None:
-        self.hung: set[int] = set()
         self._members = members
         self._tape = tape
         self._alive_at: dict[int, float] = {}
 
+    @property
+    def hung(self) -> set[int]:
+        """The ids of the learners that hang."""
+        return {learner_id for learner_id, member in self._members.items() if member.is_hung}
+
     def record_progress(self, learner_id: int, now: float) -> None:
         """Record a message that only a working learner sends."""
         self._alive_at[learner_id] = now
-        self.hung.discard(learner_id)
+        self._members[learner_id].is_hung = False
 
     def forget(self, learner_id: int) -> None:
         """Stop tracking a learner that disconnected or reconnected."""
         self._alive_at.pop(learner_id, None)
-        self.hung.discard(learner_id)
+        if learner_id in self._members:
+            self._members[learner_id].is_hung = False
 
     def check(self, now: float) -> None:
         """Warn once about each learner that has begun to hang."""
         for learner_id, member in self._members.items():
-            if learner_id in self.hung or not is_stalled(member, now):
+            if member.is_hung or not (is_stalled(member, now) or _owes_heartbeats(member)):
                 continue
             seconds = now - self._alive_at.setdefault(learner_id, now)
             if seconds >= max(HUNG_SECONDS, IDLE_STEPS * member.step_seconds):
-                self.hung.add(learner_id)
+                member.is_hung = True
                 self._tape.warn(
                     f"Learner {learner_id} appears to hang: it is connected, but has shown no progress for "
                     f"{seconds:.0f} s. `hf-diloco launch`, `join` and `guard` kill a hung learner after "
@@ -52,6 +59,10 @@ class Hangs:
     def notes(self, now: float) -> dict[int, str]:
         """Return the status note of each hung learner."""
         return {who: f"hung: no progress for {now - self._alive_at[who]:.0f} s" for who in self.hung}
+
+
+def _owes_heartbeats(member: Member) -> bool:
+    return member.connection in LINKED and member.instruction in IN_ROUNDS and member.alive_at > -math.inf
 
 
 def is_stalled(member: Member, now: float) -> bool:
