@@ -117,6 +117,32 @@ def test_run_ends_with_one_of_two_models_that_were_long_apart(num_steps, delay, 
     assert run.syncer.ledger.tokens.lost == pytest.approx(lost, rel=0.03)
 
 
+def after_long_absence():
+    """Return a run that is far from its end, and to which a learner with twice the stride is about to return."""
+    run, _ = start([Walker(1.0), Walker(2.0)], total_steps=1000, outer_boost=0, **PLAIN)
+    run.run(until=1.5)
+    run.cut(1, 220)
+    run.run(until=221)
+    return run
+
+
+def test_stop_does_not_average_models_that_were_long_apart():
+    run = after_long_absence()
+    run.syncer.rounds.members.suspended_until = 300
+    run.run(until=235)
+    assert run.state.published[0][0] < 250
+    assert run.syncer.ledger.tokens.lost >= 2200
+
+
+def test_stop_warns_until_training_has_repaired_an_average(caplog):
+    run = after_long_absence()
+    for until, warns in (320, True), (345, False):
+        run.run(until=until)
+        caplog.clear()
+        run.syncer._rivals.warn_if_unrepaired()
+        assert ("recent average" in caplog.text) == warns
+
+
 @pytest.mark.parametrize(
     ("steps", "expected"), [((500, 501, 250), True), ((501, 501, 0), False), ((0, 501, 251), False)]
 )

@@ -13,6 +13,7 @@ come from benchmarks/quality/long_apart.py.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -24,8 +25,13 @@ _REPAIR_SHARE = 0.5  # of the steps apart
 
 def is_too_far_apart(num_steps_together: int, num_steps_apart: int, num_steps_left: int) -> bool:
     """Return whether a run would end with a worse model if it averaged two, which have each taken the steps apart."""
+    return max(num_steps_left, 0) < num_repair_steps(num_steps_together, num_steps_apart)
+
+
+def num_repair_steps(num_steps_together: int, num_steps_apart: int) -> int:
+    """Return how long the average of two models has to be trained until it is about as good as one of them."""
     is_long = num_steps_apart > max(num_steps_together, _MIN_STEPS_APART)
-    return is_long and num_steps_left < _REPAIR_SHARE * num_steps_apart
+    return math.ceil(_REPAIR_SHARE * num_steps_apart) if is_long else 0
 
 
 def share_of_diverged(num_diverged_tokens: float, num_round_tokens: float, num_missed_tokens: float) -> float:

@@ -589,6 +589,7 @@ class RunCoordinator:
             self.progress.end(self.checkpointer.latest_step())
             self.progress.tell_latecomers()
             self.data.warn_if_unread()
+        self._rivals.warn_if_unrepaired()
         self.overlap.measure()
         tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}
         if warning := self.initial_model.average_buffers(tokens):

@@ -2,6 +2,8 @@
 
 The run keeps the model that reached the syncer first, and resets the other learner, whose steps then count as lost. A
 model with several times the tokens replaces the global one instead. All fragments of a model share one decision.
+
+A stop cannot be foreseen. If it comes before training has repaired an earlier average, the user is warned.
 """
 
 from __future__ import annotations
@@ -9,10 +11,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from hf_diloco.algorithm.divergence import is_too_far_apart
+from hf_diloco.algorithm.divergence import is_too_far_apart, num_repair_steps
 from hf_diloco.protocol.messages import Shares, Update
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.fault_detection import Verdict
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage.run_spec import RunSpec
@@ -42,6 +45,7 @@ class Rivals:
         self._tape = tape
         self._returns: dict[int, _Return] = {}  # the latest of each learner
         self._replacing: set[str] = set()  # ids of updates
+        self._repaired_at = 0  # the outer step from which all averages so far are as good as one model
 
     def verdict(self, learner_id: int, update: Update) -> Verdict | None:
         """Return why a valid update must not be merged, if there is a reason."""
@@ -68,8 +72,9 @@ class Rivals:
         ]
         num_merged_steps = rounds.current[update.fragment_index].outer_step - diverged_at
         num_steps_apart = min(update.steps, max([num_merged_steps, *(other.steps for other in others)]))
-        num_steps_left = self._run_spec.last_step - rounds.outer_step if rounds.phase is RunPhase.TRAINING else 0
-        if not is_too_far_apart(diverged_at, num_steps_apart, num_steps_left):
+        if not is_too_far_apart(diverged_at, num_steps_apart, self._num_steps_left):
+            repaired_at = rounds.outer_step + num_repair_steps(diverged_at, num_steps_apart)
+            self._repaired_at = max(self._repaired_at, repaired_at)
             return _Return(update, newest_step, "averaged")
         num_merged_tokens = rounds.shares.tokens_missed(rounds.members[learner_id], update)
         num_other_tokens = max(num_merged_tokens, sum(other.tokens for other in others))
@@ -81,6 +86,23 @@ class Rivals:
             [learner_id],
         )
         return _Return(update, newest_step, "replaces")
+
+    @property
+    def _num_steps_left(self) -> int:
+        """The steps until the model is saved. There are none if the run is stopped, or all learners are leaving."""
+        rounds, members = self._rounds, self._rounds.members
+        are_leaving = all(member.connection is Connection.LEAVING for member in members.connected())
+        if rounds.phase is not RunPhase.TRAINING or members.suspended_until is not None or are_leaving:
+            return 0
+        return self._run_spec.last_step - rounds.outer_step
+
+    def warn_if_unrepaired(self) -> None:
+        """Warn if the model that is being saved is a recent average of models that were long apart."""
+        if (num_steps := self._repaired_at - self._rounds.outer_step) > 0:
+            self._tape.warn(
+                "The saved model is a recent average of models that trained apart for long, and may be worse than "
+                f"each of them. Evaluate it before you use it, or continue the run for about {num_steps:,} steps."
+            )
 
     def adjusted(self, merge: MergeRound) -> MergeRound:
         """Return a merge with the shares that replace the global parameters, if one of its updates is to do so."""
