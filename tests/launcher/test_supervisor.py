@@ -105,7 +105,7 @@ def launch(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(local.LocalRun, "start_shard", start_shard)
         options = ["--num-learners=1", "--gpus-per-learner=0", "--syncer-shards=2", "--run-dir=run"]
         monkeypatch.setattr(sys, "argv", ["hf-diloco", "launch", *options, *flags, "train.py"])
-        with pytest.raises(SystemExit, match=r"^1$"):
+        with pytest.raises(SystemExit, match="^78$" if learner == 78 else "^1$"):
             main()
         before, _, summary = capsys.readouterr().out.partition("The run stopped early")
         return results[0], before, summary.partition(": hf-diloco launch --resume")[0].splitlines()[1:]
@@ -136,6 +136,15 @@ def test_summary_lists_only_failed_syncer_process(launch, script, failed, cause)
         "No new model was written. run/model is from an earlier launch.",
         "Fix the cause of the failure first. To resume the run",
     ]
+
+
+@pytest.mark.parametrize(("merges", "advice"), [(0, "launch with a new run directory."), (1, "To resume the run")])
+def test_refused_run_is_resumed_only_if_it_has_merged(launch, monkeypatch, merges, advice):
+    monkeypatch.setattr(
+        RunDirectory, "load_status", lambda _: Status(time=time.monotonic(), address="127.0.0.1:1", merges=merges)
+    )
+    _, _, summary = launch(learner=78)
+    assert summary[-1].endswith(advice)
 
 
 @pytest.mark.parametrize(("given", "deadline"), [(10, 300), (900, 900)])

@@ -156,12 +156,17 @@ def launch(
         resume_command = shlex.join(["hf-diloco", "launch", *argv])
         remember_resume_command(run.run_dir, resume_command)
         result = run.wait()
-        if result.resumable:
+        is_refused = not result.finished and NOT_ATTACHABLE in result.failed_learners.values()
+        status = run.status()
+        has_progress = resume or status is None or status.merges > 0
+        if result.resumable and is_refused and not has_progress:
+            # The remedy is often another unit of length, which a resumed run cannot take.
+            display.message("Nothing was merged. Fix the cause of the failure, and launch with a new run directory.")
+        elif result.resumable:
             has_failures = result.failed_syncers or result.failed_learners
             advice = "Fix the cause of the failure first. " if has_failures else ""
             display.message(f"{advice}To resume the run: {resume_command}")
     if not result.ok:
-        is_refused = not result.finished and NOT_ATTACHABLE in result.failed_learners.values()
         raise typer.Exit(NOT_ATTACHABLE if is_refused else 1)
 
 
