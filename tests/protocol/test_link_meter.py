@@ -86,3 +86,17 @@ def test_payload_that_was_lost_with_its_connection_is_not_awaited(meter):
 def test_payload_that_may_wait_in_a_shard_is_not_awaited(meter):
     meter.set_layout(4, 2)
     assert send_small(meter, 900, 100) == 0.02
+
+
+@pytest.mark.parametrize(("sent_at", "expected"), [((100, 100, 100), 0.02), ((100, 105.9, 105.95), 0.0)])
+def test_payloads_that_arrive_together_show_a_fast_link_only_if_they_were_not_queued(meter, sent_at, expected):
+    for time_sent, arrived_at in zip(sent_at, (105.8, 105.9, 106), strict=True):
+        send_payload(meter, time_sent, arrived_at - time_sent)
+    assert meter.seconds_per_byte == pytest.approx(expected, abs=0.001)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(1.1, 0.011), (0.9, 0.0145)])
+def test_queued_payloads_can_show_that_a_link_has_become_faster(meter, seconds, expected):
+    for number in range(3):
+        send_payload(meter, 100, 2 + number * seconds)
+    assert meter.seconds_per_byte == pytest.approx(expected)

@@ -14,6 +14,7 @@ import math
 import statistics
 from collections import deque
 from dataclasses import replace
+from typing import NamedTuple
 
 from hf_diloco.protocol import messages as ms
 
@@ -67,6 +68,21 @@ def probes(welcome: ms.Welcome) -> list[ms.Probe]:
     return [ms.Probe(), *[ms.Probe(num_bytes=welcome.probe_bytes)] * NUM_PROBES] if welcome.probe_bytes > 0 else []
 
 
+class _Transfer(NamedTuple):
+    seconds: float
+    num_bytes: int
+    was_queued: bool = False  # behind the previous one
+
+    @property
+    def seconds_per_byte(self) -> float:
+        return self.seconds / self.num_bytes
+
+
+def _total(*transfers: _Transfer) -> _Transfer:
+    durations, sizes, were_queued = zip(*transfers, strict=True)
+    return _Transfer(sum(durations), sum(sizes), were_queued[0])
+
+
 class LinkMeter:
     """Estimates the time per byte from stamped messages, which must be recorded in the order of their arrival.
 
@@ -78,8 +94,8 @@ class LinkMeter:
         self.seconds_per_byte: float | None = None
         self._transfers_per_sample = 1
         self._delays: deque[float] = deque(maxlen=_NUM_DELAYS)
-        self._samples: deque[float] = deque(maxlen=_NUM_SAMPLES)
-        self._transfers: list[tuple[float, int]] = []  # seconds and bytes, for the next sample
+        self._samples: deque[_Transfer] = deque(maxlen=_NUM_SAMPLES)
+        self._transfers: list[_Transfer] = []  # for the next sample
         self._probes: list[float] | None = None  # seconds per byte, while probes are arriving
         self._busy_until = -math.inf
         self._is_sharded = False
@@ -123,11 +139,12 @@ class LinkMeter:
                 self._check_transfer(stamp)
             return
         if self._delays:
-            seconds = max(arrived_at - max(stamp.sent_at + min(self._delays), self._busy_until), 0.0)
+            ready_at = stamp.sent_at + min(self._delays)
+            seconds = max(arrived_at - max(ready_at, self._busy_until), 0.0)
             if isinstance(message, ms.Probe):
                 self._add_probe(seconds, stamp.num_bytes)
             else:
-                self._add_transfer(seconds, stamp.num_bytes)
+                self._add_transfer(_Transfer(seconds, stamp.num_bytes, was_queued=ready_at < self._busy_until))
         self._busy_until = max(self._busy_until, arrived_at)
         self._complete_until = stamp.sent_at
         self._awaited = None
@@ -159,20 +176,28 @@ class LinkMeter:
                 self._expects_probes = False
                 self._samples.clear()
                 self.seconds_per_byte = statistics.median(self._probes)
-                self._samples.append(self.seconds_per_byte)
+                self._samples.append(_Transfer(self.seconds_per_byte * num_bytes, num_bytes))
             self._probes = None
 
-    def _add_transfer(self, seconds: float, num_bytes: int) -> None:
+    def _add_transfer(self, transfer: _Transfer) -> None:
         if self._is_overdue:  # the link has changed, so the earlier samples must not outvote this one
             self._is_overdue = False
-            self.seconds_per_byte = seconds / num_bytes
-            self._samples = deque([self.seconds_per_byte], maxlen=_NUM_SAMPLES)
+            self.seconds_per_byte = transfer.seconds_per_byte
+            self._samples = deque([transfer], maxlen=_NUM_SAMPLES)
             self._transfers.clear()
             return
-        self._transfers.append((seconds, num_bytes))
+        self._transfers.append(transfer)
         if len(self._transfers) >= self._transfers_per_sample:
-            durations, sizes = zip(*self._transfers, strict=True)
+            self._add_sample(_total(*self._transfers))
             self._transfers.clear()
-            self._samples.append(sum(durations) / sum(sizes))
-            if len(self._samples) > 1:
-                self.seconds_per_byte = statistics.median_low(self._samples)
+
+    def _add_sample(self, sample: _Transfer) -> None:
+        if not self._samples:
+            self._samples.append(sample)
+            return
+        # While one payload waits for a lost packet, the next ones pass on other streams. They are delivered right after
+        # it, and would make the link look unlimited.
+        if sample.was_queued and _OVERDUE_RATIO * sample.seconds_per_byte < self._samples[-1].seconds_per_byte:
+            sample = _total(self._samples.pop(), sample)
+        self._samples.append(sample)
+        self.seconds_per_byte = statistics.median_low(one.seconds_per_byte for one in self._samples)
