@@ -117,6 +117,15 @@ def test_run_ends_with_one_of_two_models_that_were_long_apart(num_steps, delay, 
     assert run.syncer.ledger.tokens.lost == pytest.approx(lost, rel=0.03)
 
 
+@pytest.mark.parametrize(("total_steps", "share"), [(110, 1 / 5), (140, 1 / 3)])
+def test_model_with_half_the_steps_counts_less_if_the_run_cannot_make_up_for_them(total_steps, share):
+    run, merges = start([Walker(), Walker()], [Speed(), Speed(step_seconds=2)], total_steps, **PLAIN)
+    run.run(until=2.5)
+    run.cut(1, 80)
+    run.run()
+    assert max(merge["shares"][2] for merge in merges) == pytest.approx(share, abs=0.03)
+
+
 def after_long_absence():
     """Return a run that is far from its end, and to which a learner with twice the stride is about to return."""
     run, _ = start([Walker(1.0), Walker(2.0)], total_steps=1000, outer_boost=0, **PLAIN)

@@ -34,6 +34,14 @@ def num_repair_steps(num_steps_together: int, num_steps_apart: int) -> int:
     return math.ceil(_REPAIR_SHARE * num_steps_apart) if is_long else 0
 
 
+def weight_if_behind(num_own_steps: int, num_global_steps: int, num_steps_left: int) -> float:
+    """Return the weight of a diverged model's tokens, given the steps that it and the global one have taken apart.
+
+    A model with fewer steps sets the average back, so it counts less if the run ends before it can make up for them.
+    """
+    return num_own_steps / num_global_steps if num_own_steps + max(num_steps_left, 0) < num_global_steps else 1.0
+
+
 def share_of_diverged(num_diverged_tokens: float, num_round_tokens: float, num_missed_tokens: float) -> float:
     """Return d, given the tokens of the diverged updates, of their whole round, and of the merges that they missed."""
     return num_diverged_tokens / (num_missed_tokens + num_round_tokens)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from hf_diloco.algorithm.divergence import is_too_far_apart, num_repair_steps
+from hf_diloco.algorithm.divergence import is_too_far_apart, num_repair_steps, weight_if_behind
 from hf_diloco.protocol.messages import Shares, Update
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.fault_detection import Verdict
@@ -105,7 +105,21 @@ class Rivals:
             )
 
     def adjusted(self, merge: MergeRound) -> MergeRound:
-        """Return a merge with the shares that replace the global parameters, if one of its updates is to do so."""
-        if self._replacing.isdisjoint(update_id for _, update_id in merge.participants):
+        """Return a merge with other shares if it is to replace the global parameters, or would set them back."""
+        if not self._replacing.isdisjoint(update_id for _, update_id in merge.participants):
+            return replace(merge, shares=Shares(len(merge.participants), step_scale=0.0, diverged_share=1.0))
+        if merge.shares is None or not merge.shares.diverged_share or (weight := self._weight_of_diverged(merge)) == 1:
             return merge
-        return replace(merge, shares=Shares(len(merge.participants), step_scale=0.0, diverged_share=1.0))
+        num_learners, step_scale, share = merge.shares
+        total = weight * share + 1 - share
+        return replace(merge, shares=Shares(num_learners, step_scale / total, weight * share / total))
+
+    def _weight_of_diverged(self, merge: MergeRound) -> float:
+        index = merge.fragment_index
+        merged_at = self._rounds.current[index].outer_step
+        weights = []
+        for learner_id, _ in merge.participants:
+            update = self._rounds.open_rounds.update_of(learner_id, index)
+            if update is not None and update.diverged_at is not None:
+                weights.append(weight_if_behind(update.steps, merged_at - update.diverged_at, self._num_steps_left))
+        return max(weights, default=1.0)
