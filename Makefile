@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
-SUITES := direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
+SUITES := extended direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -38,16 +38,20 @@ test: $(STAMP)  ## the quick tests
 
 test-long: $(STAMP) loader-libraries  ## what is too long for `make test`
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
-	$(RUN) pytest -m "long and not alone" -n 3 --dist worksteal
-	$(RUN) pytest -m "long and alone"
+	$(RUN) pytest -m "long and not alone and not extended" -n 3 --dist worksteal
+	$(RUN) pytest -m "long and alone and not extended"
 
 test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
 	$(if $(filter $(SUITE),$(SUITES)),,$(error Set SUITE to one of: $(SUITES)))
 	$(MAKE) $(addprefix suite-,$(SUITE))
 
 # Earlier names of these targets.
-test-all: test-long
+test-all: test-long suite-extended
 $(addprefix test-,$(SUITES)): test-%: suite-%
+
+suite-extended: $(STAMP)  ## the long tests for which CI has no time; needs root and Hub models
+	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
+	$(RUN) pytest -m extended
 
 suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the direct transport, and chaos on a mixed run
 	TESTS_TRANSPORT=direct $(RUN) pytest -n 2 --dist worksteal tests/cli/test_chaos.py tests/cli/test_replay_command.py \

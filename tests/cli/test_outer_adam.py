@@ -22,6 +22,7 @@ LAYOUT = ("--num-fragments", 2, "--syncer-shards", 2)
 WORDS = ("--steps", 10_000, "--large", "--slow")
 
 
+@pytest.mark.extended
 def test_outer_adam_trains_resumes_and_replays(launch, tmp_path):
     shutil.copy(EXAMPLE, tmp_path)
     num_merges = 0

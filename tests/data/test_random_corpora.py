@@ -95,6 +95,7 @@ def test_no_row_repeats_before_its_source_is_exhausted(seed):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_no_row_repeats_in_many_random_runs():
     for seed in range(11, 27):
         check_random_run(seed)

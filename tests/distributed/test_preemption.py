@@ -236,7 +236,9 @@ def test_sigterm_with_guard_process_exits_cleanly(start_run: Any, whom: str) -> 
 
 @pytest.mark.long
 @needs_namespaces
-@pytest.mark.parametrize("prefix", [PYTHON, [*GUARD, *ACCELERATE]], ids=["python", "guard"])
+@pytest.mark.parametrize(
+    "prefix", [PYTHON, pytest.param([*GUARD, *ACCELERATE], marks=pytest.mark.extended)], ids=["python", "guard"]
+)
 def test_sigterm_to_container_init_exits_cleanly(start_run: Any, prefix: list[str]) -> None:
     learner = Preempted(start_run(**SETTINGS), [*CONTAINER, *prefix])
     learner.until_merged()

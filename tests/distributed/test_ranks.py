@@ -85,7 +85,7 @@ def test_learners_with_different_layouts_train_together(start_run: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
-@pytest.mark.parametrize("kind", ["compile", "lora", "zero3"])
+@pytest.mark.parametrize("kind", [pytest.param("compile", marks=pytest.mark.extended), "lora", "zero3"])
 def test_single_learner_matches_plain_training(start_run: Any, tmp_path: Path, kind: str) -> None:
     """This test covers Trainer only. See test_accelerate_processes.py for FSDP2 and ZeRO-2."""
     skip_without_deepspeed(kind)

@@ -19,6 +19,7 @@ from hf_diloco.syncer.status.accounting import Account
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 
+@pytest.mark.extended
 def test_every_token_is_accounted_for(start_run, tmp_path, request):
     run = start_run(syncer_shards=2, num_fragments=4, sync_every=4, checkpoint_every_seconds=2, link_timeout_seconds=30)
     pause = tmp_path / "pause"  # keeps the learner from finishing while processes restart

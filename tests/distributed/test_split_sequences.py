@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 
 @pytest.mark.parametrize(("kind", "num_ranks"), [("context", 4), ("sequence", 4), ("context-loop", 2)])
+@pytest.mark.extended
 def test_group_reads_the_same_examples_and_counts_them_once(tmp_path, request, kind, num_ranks):
     run = Run(tmp_path, script=Path(train_split_sequences.__file__), num_fragments=2, sync_every=2)
     request.addfinalizer(run.end)

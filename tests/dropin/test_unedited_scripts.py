@@ -19,5 +19,6 @@ def test_trl_sft_fine_tunes_smollm2(tmp_path, hub_environment):
     assert after < before - 0.1
 
 
+@pytest.mark.extended
 def test_sentence_transformers_recovers_from_killed_learner(tmp_path, hub_environment):
     check_survives_a_kill("embeddings", tmp_path, hub_environment, "cloud")

@@ -27,6 +27,7 @@ def run(tmp_path, *arguments):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_example_trains_and_continues_from_saved_model(tmp_path):
     short = ("--max_text_mb", "0.2", "--warmup_steps", "2", "--max_eval_blocks", "32")
     printed = run(tmp_path, "--output_dir", "first", "--max_steps", "20", "--logging_steps", "5", *short)

@@ -27,6 +27,7 @@ def run(tmp_path, *command):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_example_trains_without_a_syncer(tmp_path):
     command = (sys.executable, "-W", "error::UserWarning", str(SCRIPT), "--output_dir", "out", *SHORT)
     printed = run(tmp_path, *command, "--max_steps", "20", "--gradient_accumulation_steps", "2")

@@ -66,6 +66,7 @@ def check_statistics(trainers: list[hf.Trainer], values: dict[str, torch.Tensor]
 
 
 @pytest.mark.parametrize("kind", [kind for kind in model_kinds.WHOLE if kind != "llama"])
+@pytest.mark.extended
 def test_full_model_export_matches_syncer(train: Any, tmp_path: Any, kind: str) -> None:
     here, trainers = train(kind)
     model, info = model_kinds.WHOLE[kind][1].from_pretrained(tmp_path / "model", output_loading_info=True)

@@ -34,6 +34,7 @@ def test_hsdp_on_four_ranks_matches_single_process(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_compiled_and_lora_models_match_single_process(tmp_path):
     assert_equal_to_one_process(
         tmp_path, ["compile", "fsdp2-compile", "accelerate-fsdp2", "lora-ddp", "lora-ddp-bf16", "lora-fsdp2"]
