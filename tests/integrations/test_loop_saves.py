@@ -88,6 +88,25 @@ def test_shared_learner_saves_other_files_as_usual(run, start, shared, tmp_path)
     assert (torch.save, vars(os), vars(shutil)) == ORIGINALS
 
 
+def test_two_learners_may_delete_a_checkpoint_at_once(run, start, tmp_path, monkeypatch):
+    run, out, rmdir = run(), tmp_path / "out", os.rmdir
+    detach(start(run, 0, [out / "step_2"]))
+    start(run, 1, [out / "step_2"])
+    (out / "step_1").mkdir()
+    (tmp_path / "other").mkdir()
+
+    def rmdir_second(*args, **kwargs):
+        rmdir(*args, **kwargs)
+        rmdir(*args, **kwargs)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rmdir", rmdir_second)
+        shutil.rmtree(out / "step_1")
+        with pytest.raises(FileNotFoundError):
+            shutil.rmtree(tmp_path / "other")
+    assert os.listdir(out) == ["step_2"]
+
+
 def test_learners_delete_only_their_own_states(run, start, tmp_path):
     run, out = run(), tmp_path / "out"
     detach(start(run, 0, [out / "step_2", out / "step_4"]))

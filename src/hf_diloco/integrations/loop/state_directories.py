@@ -5,6 +5,7 @@ Each learner saves its state to ``PATH/learner-N-state``, and can restart from t
 
 from __future__ import annotations
 
+import contextlib
 import re
 from pathlib import Path
 from shutil import rmtree  # the original, also while LoopCheckpoints overrides it
@@ -50,5 +51,6 @@ def remove_state(checkpoint: Path, learner_id: int | None) -> None:
         if own.exists():
             (own / STATE_FILE).unlink(missing_ok=True)
             rmtree(own)
-        if checkpoint.exists() and not states_in(checkpoint):
-            rmtree(checkpoint)
+        if not states_in(checkpoint):
+            with contextlib.suppress(FileNotFoundError):  # another learner's script deletes it without the lock
+                rmtree(checkpoint)
