@@ -26,6 +26,7 @@ from hf_diloco.core.settings import (
 )
 from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
 
@@ -98,7 +99,9 @@ def test_stored_runs_keep_their_algorithm(release, tmp_path):
     directory = RunDirectory(unpack(release, "interrupted", tmp_path))
     stored = json.loads(directory.config.read_text())
     config = config_from_dict(directory.settings_of_run({}))
-    for name in ("merge", "outer_lr", "outer_momentum", "outer_boost", "weight_decay_exponent", "wire_format"):
+    assert config.merge == latest_run(directory).run_spec.config.merge
+    assert config.merge == ("rda-per-tensor" if release == "b697e99" else stored["merge"])
+    for name in ("outer_lr", "outer_momentum", "outer_boost", "weight_decay_exponent", "wire_format"):
         assert getattr(config, name) == stored.get(name, 0)
     assert not any(map(config.is_automatic, ADAPTED))
     assert config_from_dict(directory.settings_of_run({"merge": "auto"})).merge == DEFAULT.merge

@@ -271,7 +271,7 @@ class RunDirectory:
         try:
             stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
             if run_format.check_format(self.path) < 4:
-                stored = without_fixed_waits(stored)
+                stored = without_fixed_waits(run_format.upgrade_merge_rule(stored))
             config = config_from_stored(stored)
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(

@@ -93,6 +93,13 @@ def read_marker(path: Path) -> int | None:
         raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and repeat the last command.") from error
 
 
+def upgrade_merge_rule(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Rename the "rda" of the first release, which now means RDA per row. Only its settings lack ``eval_every``."""
+    if "eval_every" not in settings and settings.get("merge") == "rda":
+        return {**settings, "merge": "rda-per-tensor"}
+    return dict(settings)
+
+
 def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
     """Upgrade checkpoint metadata written by the first release. Newer metadata is returned unchanged."""
     run_spec = meta["terms"]
@@ -100,12 +107,9 @@ def upgrade_metadata(meta: Mapping[str, Any]) -> dict[str, Any]:
     if "learner_checkpoints" not in facts:  # both releases of format 1 have the version number 0.1.0
         return dict(meta)
     hello = {name: value for name, value in run_spec["hello"].items() if name not in ("averaged", "shard")}
-    config = dict(run_spec["config"])
-    if config["merge"] == "rda":  # "rda" now means RDA per row
-        config["merge"] = "rda-per-tensor"
     return {
         **meta,
-        "terms": {**run_spec, "config": config, "hello": hello},
+        "terms": {**run_spec, "config": upgrade_merge_rule(run_spec["config"]), "hello": hello},
         "facts": {**facts, "accounts": [_upgrade_account(account) for account in facts["accounts"]]},
         # These digests are BLAKE2b. They are recomputed when the fragment is loaded.
         "fragments": [{**fragment, "digest": None} for fragment in meta["fragments"]],
