@@ -1,8 +1,6 @@
-"""Tests that the race is fair, and that the manual matches its recorded results."""
+"""Tests that the race tunes and compares its systems fairly."""
 
 import importlib
-import re
-from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -15,11 +13,6 @@ pytestmark = pytest.mark.fast
 def race(monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS / "network")
     return importlib.import_module("race")
-
-
-@pytest.fixture
-def recorded(race):
-    return race.read_results(BENCHMARKS / "network/race_results.jsonl")
 
 
 def result_of(race, entry, final_loss, seconds=10.0):
@@ -50,23 +43,3 @@ def test_speedup_is_measured_at_the_higher_final_loss(race):
     fast = result_of(race, entry, 2.75, seconds=10)
     assert race.speedup(fast, slow) == pytest.approx(5)
     assert race.speedup(slow, fast) == pytest.approx(1 / 5)
-
-
-def test_every_system_raced_with_the_best_of_five_tuning_runs(race, recorded):
-    tuning = [one for one in recorded if one.entry.seed == race.TUNING_SEED]
-    assert Counter(one.entry.system for one in tuning) == dict.fromkeys(race.SYSTEMS, 5)
-    for system in race.SYSTEMS:
-        best = min((one for one in tuning if one.entry.system == system), key=lambda one: one.final_loss)
-        seeds = [one.entry.seed for one in race.by_label(recorded)[system] if one.entry.settings == best.entry.settings]
-        assert sorted(seeds) == [race.TUNING_SEED, *race.SEEDS]
-
-
-def test_every_run_had_the_same_tokens_and_schedule(recorded):
-    assert {one.num_batches for one in recorded} == {400}
-    for one in recorded:
-        assert one.mean_learning_rate == pytest.approx(one.entry.settings["learning_rate"] / 2, rel=0.03), one.entry
-
-
-def test_docs_match_the_recorded_results(race, recorded):
-    shown = re.search(r"<!-- table: race -->\n((?:\|.*\n)*)", (race.DOCS / "benchmarks.md").read_text("utf-8"))
-    assert shown[1] == f"{race.table([one for one in recorded if one.entry.seed in race.SEEDS])}\n"

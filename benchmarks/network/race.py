@@ -1,12 +1,12 @@
 """Measure the time and the final loss of DDP, PowerSGD, LocalSGD, torchft's DiLoCo and hf-diloco on equal tokens.
 
-    python benchmarks/network/race.py --peer-python VENV/bin/python [--seeds 1 2 3] [--docs]
+    python benchmarks/network/race.py --peer-python VENV/bin/python [--seeds 1 2 3] [--plot race.svg]
     python benchmarks/network/race.py --report       # print the table of the recorded results
 
 Two machines train the model of examples/pretrain_clm.py. Each is a network namespace with one training thread, behind
 its own link of 100 Mbit/s. So is the third host, which runs the syncer or torchft's lighthouse. A round trip between
 any two hosts takes 50 ms. Needs root, gcc, iproute2 and two idle cores. VENV has torchft, torch and Transformers, and
---docs needs matplotlib. Results are appended to a file, so an interrupted command can be resumed.
+--plot needs matplotlib. Results are appended to a file, so an interrupted command can be resumed.
 
 Every system first gets five tuning runs on seed 0: four learning rates, and then one other change to the best of these
 runs. It races with the settings that gave the lowest loss. The peers are synchronous, so their loss does not depend on
@@ -14,6 +14,10 @@ the link, and they are tuned on unlimited links to save time. hf-diloco is tuned
 
 The clock starts at the first step, and stops when machine 0 has the final model. That machine saves its weights every
 20 steps, and they are evaluated after the run. The order of the systems alternates between seeds.
+
+The speedup compares the times that a system and DDP bf16 need to reach the higher of their two final losses. It depends
+on the step time, which is about 0.1 s here, and it interrupts DDP before its learning rate has fully decayed. Tuning
+for loss makes PowerSGD and LocalSGD slower than they could be. Tokens are characters.
 """
 
 from __future__ import annotations
@@ -22,7 +26,6 @@ import argparse
 import json
 import math
 import os
-import re
 import statistics
 import sys
 from collections.abc import Callable
@@ -35,7 +38,6 @@ from race_runs import LINK, Entry, Result, run
 
 Settings = dict[str, Any]
 
-DOCS = Path(__file__).parents[2] / "docs"
 TUNING_SEED, SEEDS = 0, [1, 2, 3]
 BASELINE = "DDP bf16"
 LEARNING_RATES = (5e-4, 1e-3, 1.4e-3, 2e-3)
@@ -164,9 +166,9 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS, help="without a value, only tune")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--peer-python", type=Path, help="a Python with torchft")
-    parser.add_argument("--results", type=Path, default=Path(__file__).with_name("race_results.jsonl"))
+    parser.add_argument("--results", type=Path, default=Path("race_results.jsonl"))
     parser.add_argument("--report", action="store_true", help="do not train")
-    parser.add_argument("--docs", action="store_true", help="update the table of docs/benchmarks.md and the plot")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="plot the held-out loss against time")
     parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if TUNING_SEED in options.seeds:
@@ -180,11 +182,8 @@ def main() -> None:
     results = read_results(options.results)
     results = [one for one in results if one.entry.steps == options.steps and one.entry.seed in options.seeds]
     print(table(results))
-    if options.docs:
-        page = DOCS / "benchmarks.md"
-        text = re.sub(r"(<!-- table: race -->\n)(\|.*\n)*", rf"\1{table(results)}\n", page.read_text("utf-8"))
-        page.write_text(text, "utf-8")
-        plot(results, DOCS / "race.svg")
+    if options.plot:
+        plot(results, options.plot)
 
 
 if __name__ == "__main__":
