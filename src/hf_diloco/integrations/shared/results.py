@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from hf_diloco.storage.files import link_or_copy
 from hf_diloco.systems import fcntl
 
 logger = logging.getLogger(__name__)
@@ -142,7 +143,7 @@ def staged(directory: Path, learner_id: int | str | None, result: Result, *, is_
         if card.is_file() and card.read_bytes() == text:
             card.unlink()
         names = [path.relative_to(staging) for path in staging.rglob("*") if path.is_file()]
-        if publish(staging, directory, names, result, copy=_link):
+        if publish(staging, directory, names, result, copy=link_or_copy):
             own = directory / f"learner-{learner_id}"
             logger.info("%s holds a newer or better model. This learner's model is saved in %s.", directory, own)
             for name in names:
@@ -205,20 +206,13 @@ def _now_ns(directory: Path) -> int:
         probe.unlink()
 
 
-def _link(source: Path, target: Path) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # the file system has no hard links
-        shutil.copy(source, target)
-
-
 @contextlib.contextmanager
-def replacing(path: Path, move: Callable[[Path, Path], object] = os.replace) -> Iterator[Path]:
-    """Yield a temporary path to write to, and ``move`` it to ``path`` on exit."""
+def replacing(path: Path) -> Iterator[Path]:
+    """Yield a temporary path to write to, and move it to ``path`` on exit."""
     temporary = path.with_name(f".{uuid.uuid4().hex}")
     try:
         yield temporary
-        move(temporary, path)
+        os.replace(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
 
