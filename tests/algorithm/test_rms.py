@@ -67,14 +67,23 @@ def test_weak_directions_of_a_thin_matrix_are_lengthened(arithmetic, name, num_l
     torch.testing.assert_close(step.view(512, 32), directions * expected)
 
 
-@pytest.mark.parametrize(("size", "boost"), [(0.019, 2**0.5), (0.04, (1 + 2**0.5) / 2), (0.061, 1.0)])
-def test_boost_of_an_adapter_fades_with_its_own_size(arithmetic, size, boost):
+@pytest.mark.parametrize(("size", "boost"), [(0.02, 4**0.22), (0.04, 1.5**0.5), (0.1, 0.6**0.5), (1, 4**-0.22)])
+def test_boost_of_an_adapter_falls_with_its_own_size(arithmetic, size, boost):
     layout = FragmentLayout.build({"factor": (32, 128), "head": (32, 128)}, 1, adapters=["factor"])
     update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
     value = torch.cat([update / size, torch.zeros_like(update)])
     factor, head = outer_step(arithmetic, layout, value, update.repeat(2)).view(2, 32, 128)
     torch.testing.assert_close(factor.diag(), boost * SINGULAR_VALUES, rtol=1e-4, atol=0)
     assert head.diag()[:2].tolist() == pytest.approx([10, boost / 1.5 * float(ORTHOGONALIZED[1])], rel=1e-4)
+
+
+def test_adapter_does_not_follow_its_earlier_updates(arithmetic):
+    layout = FragmentLayout.build({"factor": (2, 64)}, 1, adapters=["factor"])
+    (fragment,), value = layout.fragments, torch.ones(128)
+    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
+    for update in torch.eye(2, 128):
+        arithmetic.step_and_publish(fragment, optimizer, update / 10, 4, value.clone(), "bf16")
+    assert value[:3].tolist() == pytest.approx([1 - 4**0.22 / 10] * 2 + [1])
 
 
 @pytest.mark.parametrize("rank", [1, 16])

@@ -2,13 +2,15 @@
 
 Other matrices get the boost only in their weak directions (see orthogonalize.py). Each of an adapter's two factors
 learns in proportion to the other, so a dominant direction that misses the boost in both falls further behind at every
-step. An adapter is therefore boosted as a whole. That overshoots at high learning rates, so the boost and the momentum
-fade out as the update grows. Its size is
+step. An adapter is therefore scaled as a whole, without momentum. Its boost is at most
 
-    √(rank / width) · ‖Δ‖ / ‖Θ‖
+    B = √(0.03 / size), between M^-0.22 and M^0.22        size = √(rank / width) · ‖Δ‖ / ‖Θ‖
 
-because it changes the layer less than it changes the factors. Stored runs replay only with the constants that they
-were trained with, so new ones need a new name for the rule.
+At a low learning rate, the product of the two factors then gains a little less than √M, which Adam would gain from the
+combined batch if the gradients were pure noise. At a high rate, the learners' factors move far apart, and a shorter
+step adds less of their noise. The size counts the rank, because an update changes the layer less than the factors.
+
+Stored runs replay only with the constants that they were trained with, so new ones need a new name for the rule.
 """
 
 from __future__ import annotations
@@ -19,11 +21,10 @@ import statistics
 import numpy as np
 from torch import Tensor
 
-from hf_diloco.algorithm.balance import Balance
 from hf_diloco.core.fragments import Fragment, FragmentLayout, Shape
 
-_SMALL_SIZE = 0.01
-_LARGE_SIZE = 0.03
+_NEUTRAL_SIZE = 0.03
+_BOOST_EXPONENT = 0.22  # fitted to DPO at a low rate, whose margin is very sensitive to it
 _NUM_SAMPLES = 8192  # estimates a norm without a pass over the fragment
 
 
@@ -37,13 +38,11 @@ class AdapterStep:
         stride = (sum(part.num_parameters for part in parts) // _NUM_SAMPLES) | 1
         self._sampled = np.concatenate([part.offset + np.arange(0, part.num_parameters, stride) for part in parts])
 
-    def balance(self, delta: Tensor, value: Tensor, num_learners: int) -> Balance:
-        """Return the coefficients of the fragment's outer step, given its merged update and its global value."""
+    def max_boost(self, delta: Tensor, value: Tensor, num_learners: int) -> float:
+        """Return the limit on the fragment's boost, given its merged update and its global value."""
         size = math.sqrt(self._relative_rank * self._squares(delta) / max(self._squares(value), 1e-100))
-        smallness = float(np.interp(size, (_SMALL_SIZE, _LARGE_SIZE), (1.0, 0.0)))
-        # The product of the two factors gets a boost of at most √M, which is what Adam gains from the combined batch.
-        limit = min((num_learners**0.25 - 1) / (1 - num_learners**-0.5), 1.0)
-        return Balance(boost_factor=smallness * limit, momentum_factor=smallness / 2, kept_length=1.0)
+        limit = num_learners**_BOOST_EXPONENT
+        return float(np.clip(math.sqrt(_NEUTRAL_SIZE / max(size, 1e-100)), 1 / limit, limit))
 
     def _squares(self, flat: Tensor) -> float:
         return float(np.square(flat.numpy(force=True)[self._sampled], dtype=np.float64).sum())

@@ -12,7 +12,7 @@ working learners M, and is zero for a single learner:
 
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
-`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M), and each step is also multiplied by a `scale` from shares.py.
+`outer_boost` multiplies lr by 1 + boost (1 - 1 / √M), and each step is also multiplied by a `scale` from weighting.py.
 With the default merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), but no direction of the step is
 shorter than it was in Δ. Adapters are the exception (see adapter_step.py).
 
@@ -85,7 +85,8 @@ class OuterOptimizer:
         self._boost = 0.0
         self._boosts_fully = False
         self._skipped: frozenset[str] | None = None
-        self._balance: Callable[[Tensor, Tensor, Tensor | None, int], Balance] = lambda *_: Balance()  # of Δ, Θ, b, M
+        self._balance: Callable[[Tensor, Tensor, Tensor | None], Balance] = lambda *_: Balance()  # of Δ, Θ, b
+        self._max_boost: Callable[[Tensor, Tensor, int], float] = lambda *_: math.inf  # of Δ, Θ, M
 
     @classmethod
     def for_fragment(
@@ -105,11 +106,11 @@ class OuterOptimizer:
             optimizer._skipped = layout.adapters
             optimizer._balance = lambda *_: Balance(kept_length=1.0)
             if layout.adapters.intersection(fragment.names):
-                adapter = AdapterStep(fragment, layout)
-                optimizer._balance = lambda delta, value, _, num_learners: adapter.balance(delta, value, num_learners)
+                optimizer._balance = lambda *_: Balance(momentum_factor=0.0, kept_length=1.0)
+                optimizer._max_boost = AdapterStep(fragment, layout).max_boost
         elif config.merge == "balanced":
             rank = relative_rank(layout.shapes.values())
-            optimizer._balance = lambda delta, value, momentum, _: measure_balance(delta, value, momentum, rank)
+            optimizer._balance = partial(measure_balance, rank=rank)
             if rank < 1:
                 optimizer._orthogonalize = None
         return optimizer
@@ -157,12 +158,13 @@ class OuterOptimizer:
         The merge rule may adapt them to the merged pseudogradient ``delta``.
         """
         value = self._values[name]
-        balance = Balance()
+        balance, max_boost = Balance(), math.inf
         if num_learners > 1 and delta is not None:
-            balance = self._balance(delta, value, self._buffers.get(name), num_learners)
+            balance = self._balance(delta, value, self._buffers.get(name))
+            max_boost = self._max_boost(delta, value, num_learners)
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
-        boost = 1 + self._boost * boost_share * balance.boost_factor
+        boost = min(1 + self._boost * boost_share * balance.boost_factor, max_boost)
         is_first = name not in self._buffers
         if not momentum:
             self._buffers.pop(name, None)
