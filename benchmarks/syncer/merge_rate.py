@@ -57,6 +57,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--millions", type=float, default=21, help="parameters in the fragment")
     parser.add_argument("--width", type=int, default=2048, help="the hidden size, which each matrix has as one side")
+    parser.add_argument("--embeddings", type=float, default=0, metavar="SHARE", help="of the parameters; often 0.2")
     parser.add_argument("--learners", type=int, default=8)
     parser.add_argument("--wire-format", nargs="+", default=["bf16", "int4", "int2"])
     parser.add_argument("--merge", help="the merge rule; by default, that of each commit")
@@ -129,9 +130,12 @@ def medians(rows: list[dict[str, float]]) -> dict[str, float]:
 
 
 def layout_of(options: argparse.Namespace) -> FragmentLayout:
-    """Return one fragment with a tall, a wide and a square matrix at the default size, as in a transformer."""
-    side = max(1, round(options.millions * 1e6 / options.width / 5 / 32) * 32)
+    """Return one fragment with a tall, a wide and a square matrix at the default size, and any embeddings."""
+    num_rows = options.millions * 1e6 / options.width
+    side = max(1, round(num_rows * (1 - options.embeddings) / 5 / 32) * 32)
     shapes = {"up": (2 * side, options.width), "down": (options.width, 2 * side), "out": (side, options.width)}
+    if options.embeddings:
+        shapes["embed_tokens"] = (round(num_rows * options.embeddings), options.width)
     return FragmentLayout.build(shapes, 1)
 
 
