@@ -310,3 +310,19 @@ def test_stream_failure_is_reported_before_the_peer_can_see_a_shutdown():
         with pytest.raises(EOFError):
             stripe.receive()
     assert reports.empty()
+
+
+def test_slow_chunk_is_passed_on_in_parts_and_in_order(monkeypatch):
+    monkeypatch.setattr("hf_diloco.links.port.stream._PART_SECONDS", 0.0)
+    first, second = socket.socketpair(), socket.socketpair()
+    with first[1], second[1], contextlib.closing(Stripe(0.1, Liveness(DEADLINE_SECONDS), print)) as stripe:
+        stripe.add(first[0])
+        stripe.add(second[0])
+        second[1].sendall(chunks(b"later", first=1))
+        first[1].sendall(CHUNK_HEADER.pack(0, CHUNK_BYTES) + b"early")
+        assert stripe.receive() == b"early"
+        first[1].sendall(bytes(CHUNK_BYTES - 5))
+        rest = bytearray()
+        while len(rest) < CHUNK_BYTES:
+            rest += stripe.receive()
+        assert rest == bytes(CHUNK_BYTES - 5) + b"later"

@@ -8,6 +8,7 @@ import ssl
 import threading
 import time
 import weakref
+from collections.abc import Iterator
 
 from hf_diloco.errors import MessageError
 from hf_diloco.links.host.loop import READ, WRITE, tick_seconds
@@ -16,6 +17,7 @@ from hf_diloco.systems import SocketSelector, after_fork, round_trip_ratio, unac
 _TLS_RECORD_BYTES = 16 << 10  # OpenSSL may already have taken up to one record from the socket
 _MAX_BATCH_BYTES = 256 << 10
 _BATCH_SECONDS = 0.5
+_PART_SECONDS = 0.1  # a read that takes longer hands over its data in parts
 _TIMEOUTS_PER_STALL = 6
 
 _open_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
@@ -65,7 +67,7 @@ class Stream:
 
     def read_header(self, size: int) -> bytearray:
         """Read a frame header. Unlike `read`, raise `EOFError` if the stream was closed cleanly."""
-        return self._read(size, may_end=True)
+        return bytearray().join(self.read_parts(size, may_end=True))
 
     def read(self, size: int) -> bytearray:
         """Read exactly `size` bytes. The caller must validate `size`, since the buffer is allocated up front.
@@ -75,16 +77,22 @@ class Stream:
             StreamError: The stream stalled, or ended before `size` bytes were read.
             OSError: The socket failed.
         """
-        return self._read(size, may_end=False)
+        return bytearray().join(self.read_parts(size))
 
-    def _read(self, size: int, *, may_end: bool) -> bytearray:
+    def read_parts(self, size: int, *, may_end: bool = False) -> Iterator[bytearray]:
+        """Read like `read`, but yield the data in several parts if it arrives slowly."""
         data = bytearray(size)
         missing = memoryview(data)
+        num_yielded, yields_at = 0, time.monotonic() + _PART_SECONDS
         while missing:
             try:
                 with self._lock:
                     count = self._sock.recv_into(missing)
             except (BlockingIOError, ssl.SSLWantReadError):
+                num_read = size - len(missing)
+                if num_read > num_yielded and time.monotonic() >= yields_at:
+                    yield data[num_yielded:num_read]
+                    num_yielded = num_read
                 if not self._wait_for_batch(len(missing) - _TLS_RECORD_BYTES):
                     self._wait_while_alive(READ)
                 continue
@@ -97,7 +105,7 @@ class Stream:
                 raise StreamError(f"a stream ended in the middle of a frame ({size - len(missing)} of {size} bytes)")
             missing = missing[count:]
             self._liveness.heard_at = time.monotonic()
-        return data
+        yield data[num_yielded:] if num_yielded else data
 
     def write(self, data: bytes | memoryview, *, may_block: bool = True) -> None:
         """Write all of `data`. Raises `OSError` after `shut_down` or a socket failure, or instead of blocking."""

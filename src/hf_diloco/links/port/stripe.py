@@ -7,6 +7,8 @@ connection and reorders them at the receiver. Idle connections send empty chunks
 - The sender starts with one stream, because several would overflow the queue of a slow link and delay small messages.
   It adds streams if the rate is high, or if the link loses packets without being full. A round-trip time that grows
   during a transfer means that the link is full.
+- A chunk can take seconds on a slow link, and may hold the end of one payload and all of the next. The receiver
+  therefore passes on each part that has arrived, or those payloads would arrive together and mislead the link meter.
 - Heartbeats and other messages without tensor data have their own stream, so they never wait behind parameters.
 """
 
@@ -19,7 +21,9 @@ import socket
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.host.loop import tick_seconds
@@ -52,6 +56,14 @@ def limit_unsent_bytes(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
 
 
+@dataclass
+class _Chunk:
+    """A chunk that has begun to arrive."""
+
+    num_bytes_left: int  # that `Stripe.receive` has not returned
+    parts: deque[bytearray] = field(default_factory=deque)
+
+
 class Stripe:
     """A bidirectional byte stream over several sockets. One thread may call `send` while another calls `receive`.
 
@@ -81,7 +93,7 @@ class Stripe:
         self._closed = threading.Event()
         self._unsent = memoryview(b"")
         self._num_sent = self._num_received = 0
-        self._arrived: dict[int, bytearray] = {}
+        self._arrived: dict[int, _Chunk] = {}
         self.num_active = 1  # further streams carry only keepalives
         self._busy_seconds = self._congested_seconds = 0.0
         self._busy_bytes = self._num_bytes_taken = 0
@@ -140,14 +152,22 @@ class Stripe:
                 raise EOFError
 
     def receive(self) -> bytearray:
-        """Return the next chunk, which contains data from a single `send` call. Raises `EOFError` once closed."""
+        """Return the next bytes, which are all from a single `send` call. Raises `EOFError` once closed."""
         with self._lock:
-            self._has_next.wait_for(lambda: self._over.is_set() or self._num_received in self._arrived)
-            if self._num_received not in self._arrived:
+            self._has_next.wait_for(lambda: self._over.is_set() or self._has_next_part())
+            if not self._has_next_part():
                 raise EOFError
-            self._num_received += 1
-            self._has_capacity.notify_all()
-            return self._arrived.pop(self._num_received - 1)
+            chunk = self._arrived[self._num_received]
+            part = chunk.parts.popleft()
+            chunk.num_bytes_left -= len(part)
+            if not chunk.num_bytes_left:
+                del self._arrived[self._num_received]
+                self._num_received += 1
+                self._has_capacity.notify_all()
+            return part
+
+    def _has_next_part(self) -> bool:
+        return self._num_received in self._arrived and bool(self._arrived[self._num_received].parts)
 
     def shut_down(self) -> bool:
         """Shut down all sockets and interrupt blocked calls. Return False if they were already shut down."""
@@ -263,7 +283,7 @@ class Stripe:
                 raise StreamError(f"a chunk has {size} bytes; at most {CHUNK_BYTES} are allowed")
             if size:
                 self._wait_for_capacity(number)
-                self._store(number, stream.read(size))
+                self._read_chunk(stream, number, size)
 
     def _wait_for_capacity(self, number: int) -> None:
         with self._lock:
@@ -273,10 +293,13 @@ class Stripe:
             if self._over.is_set():
                 raise EOFError
 
-    def _store(self, number: int, chunk: bytearray) -> None:
+    def _read_chunk(self, stream: Stream, number: int, size: int) -> None:
         with self._lock:
             if number < self._num_received or number in self._arrived:
                 raise StreamError(f"chunk {number} arrived twice")
-            self._arrived[number] = chunk
-            if number == self._num_received:
-                self._has_next.notify()
+            chunk = self._arrived[number] = _Chunk(size)
+        for part in stream.read_parts(size):
+            with self._lock:
+                chunk.parts.append(part)
+                if number == self._num_received:
+                    self._has_next.notify()
