@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -21,6 +22,8 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError, UnsupportedError
 from hf_diloco.learner import joining
 from hf_diloco.learner.exchange import Exchange
+from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
+from hf_diloco.links.port.stream import stall_seconds
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.storage.saved_run import latest_run
@@ -232,6 +235,19 @@ def test_leaving_learner_reports_all_its_tokens(tmp_path: Path) -> None:
     world.start(leave_at, world, 0, 7, drain_seconds=0.0)
     world.join()
     assert world.accounts()[0]["tokens_trained"] == 56
+
+
+@pytest.mark.parametrize("preempted", [False, True])
+def test_goodbye_outlasts_a_stalled_stream_unless_the_learner_is_preempted(tmp_path: Path, preempted: bool) -> None:
+    world = World(tmp_path, num_fragments=2)
+    learner = world.learner(0, steps=10_000)
+    learner.join()
+    link = learner._exchange._link
+    with mock.patch.object(link, "close", wraps=link.close) as close:
+        learner.leave("enough", permanently=False, preempted=preempted)
+    assert (close.call_args.kwargs["drain_seconds"] < stall_seconds(DEFAULT_TIMEOUT_SECONDS)) == preempted
+    world.syncer.stop()
+    world.join()
 
 
 def test_leave_times_out_if_syncer_is_unreachable(tmp_path: Path) -> None:

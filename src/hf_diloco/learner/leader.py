@@ -35,6 +35,8 @@ from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
+from hf_diloco.links.port.stream import stall_seconds
 from hf_diloco.model.base_files import base_files, base_name
 from hf_diloco.model.digests import sample_digest
 from hf_diloco.model.parameters import ModelParameters
@@ -48,7 +50,9 @@ from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
 logger = logging.getLogger(__name__)
 
-_GOODBYE_SECONDS = 5.0
+# TCP may take long to resume a stream after the link was full. The wait ends sooner if the connection does.
+_GOODBYE_SECONDS = stall_seconds(DEFAULT_TIMEOUT_SECONDS)
+_PREEMPTED_GOODBYE_SECONDS = 5.0
 _HASTY_GOODBYE_SECONDS = 1.0
 _ASK_EVERY_SECONDS = 1.0
 _EMPTY = torch.empty(0, dtype=torch.uint8)
@@ -592,7 +596,8 @@ class Leader(Rank):
             self._exchange.send(goodbye)
         else:
             self._exchange.send_last(goodbye)
-        self._exchange.close(drain_seconds=_HASTY_GOODBYE_SECONDS if is_hasty else _GOODBYE_SECONDS)
+        seconds = _PREEMPTED_GOODBYE_SECONDS if goodbye.preempted else _GOODBYE_SECONDS
+        self._exchange.close(drain_seconds=_HASTY_GOODBYE_SECONDS if is_hasty else seconds)
         self._ranks.share(b"")  # the other ranks wait here until their transfers are complete
 
     def close(self) -> None:
