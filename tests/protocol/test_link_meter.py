@@ -63,6 +63,14 @@ def test_estimate_follows_an_overdue_transfer_and_recovers(meter):
     assert send_payload(meter, 1000, 2) == 0.02
 
 
+@pytest.mark.parametrize(("next_seconds", "expected"), [(2, 0.02), (10, 0.1)])
+def test_one_stall_is_not_extrapolated_until_the_next_transfer_confirms_it(meter, next_seconds, expected):
+    assert send_small(meter, 111, 100) == send_payload(meter, 100, 10) == 0.1
+    assert [meter.num_full_transfers(count) for count in (1, 4, 20)] == pytest.approx([1, 1, 4])
+    assert send_payload(meter, 200, next_seconds) == expected
+    assert meter.num_full_transfers(20) == 20
+
+
 def test_later_payloads_do_not_hide_an_overdue_one(meter):
     assert [send_small(meter, now, now - 1) for now in (101, 111)] == [0.02, 0.1]
 

@@ -1,5 +1,6 @@
 """Tests runs on slow and changing links, in virtual time. A link is the number of steps for an upload in bf16."""
 
+import math
 import statistics
 from functools import partial
 
@@ -7,6 +8,8 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.simulate import virtual_learner
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
@@ -53,16 +56,21 @@ def speed(link, step_seconds=1.0):
 
 
 class Run(VirtualRun):
-    def __init__(self, links, total_steps=300, step_seconds=1.0, **settings):
+    def __init__(self, links, total_steps=300, step_seconds=1.0, data=None, **settings):
         self.models = [Counting() for _ in links]
         self.merges = []
         settings = {"expected_learners": len(links), "merge": "average", "outer_boost": 0, **settings}
         config = SyncerConfig(total_steps=total_steps, num_fragments=NUM_FRAGMENTS, **settings)
-        super().__init__(config, self.models, [speed(link, step_seconds) for link in links], self._note)
+        super().__init__(config, self.models, [speed(link, step_seconds) for link in links], self._note, data=data)
 
     def _note(self, kind, **fields):
         if kind == "round":
             self.merges.append({**fields, "merged_at": self.outer_step})
+
+    def stall(self, who, seconds):
+        """Hold up a learner's next upload, as lost packets do."""
+        upload = self.processes[who].link.upload
+        upload._busy_until = max(upload._busy_until, self.now) + seconds
 
     def updates(self, who):
         return [merge | one for merge in self.merges for one in merge["participants"] if one["learner_id"] == who]
@@ -110,6 +118,29 @@ def test_link_that_slows_down_and_recovers_loses_no_tokens(links):
     run.finish()
     assert plans[1] != plans[0]
     assert plans[2] != plans[1]
+
+
+def one_epoch(link, num_steps):
+    data = DataSpec("batches", "sequential", epoch_size=num_steps, step_size=1, num_epochs=1)
+    return Run([0.01, link], None, data=data)
+
+
+@pytest.mark.parametrize(("at", "seconds"), [(10, 100), (85, 25)], ids=["early", "near_the_end"])
+def test_one_stalled_upload_discards_no_work(at, seconds):
+    run = one_epoch(200, 300)
+    run.at(at, partial(run.stall, 1, seconds))
+    run.finish()
+    assert sum(model.num_steps for model in run.models) == 300
+
+
+def test_learner_with_a_slow_link_leaves_returned_data_to_a_quicker_one_that_waits():
+    run = one_epoch(200, 300)
+    run.run(until=140)
+    quick, slow = run.syncer.rounds.members.values()
+    quick.activity = slow.activity = Activity.OUT_OF_DATA
+    steps_left = partial(run.syncer.progress._deliveries.steps_left, now=run.now)
+    assert steps_left(slow) < 1
+    assert steps_left(quick) == math.inf
 
 
 @pytest.mark.long

@@ -80,7 +80,7 @@ def test_slow_first_learner_does_not_hold_up_a_fast_one(tmp_path, monkeypatch):
 
     def measure(self, member, message, now):
         record(self, member, message, now)
-        member.upload_meter.seconds_per_byte = 10.0 if member.learner_id == 0 and not member.healed else 0.0
+        member.upload_meter._usual = 10.0 if member.learner_id == 0 and not member.healed else 0.0
 
     monkeypatch.setattr(world.hub, "_carry", stall_upload)
     monkeypatch.setattr(Traffic, "record", measure)

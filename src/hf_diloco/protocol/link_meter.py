@@ -21,7 +21,8 @@ from hf_diloco.protocol import messages as ms
 NOISE_SECONDS = 0.1  # a busy host delays a transfer by this much, however fast its link is
 NUM_PROBES = 3
 _RETRANSMISSION_SECONDS = 1.0  # lost packets can delay a payload by this much while small messages pass
-_OVERDUE_RATIO = 2.0  # of a transfer's time to the expected one
+_OVERDUE_RATIO = 2.0  # of a transfer's time to the usual one
+_BUNCHED_RATIO = 0.5  # of a queued transfer's time to that of the previous one
 _MAX_PROBE_BYTES = 2 << 20
 _PARAMETERS_PER_PROBE_BYTE = 64
 _NUM_DELAYS = 32
@@ -84,14 +85,11 @@ def _total(*transfers: _Transfer) -> _Transfer:
 
 
 class LinkMeter:
-    """Estimates the time per byte from stamped messages, which must be recorded in the order of their arrival.
-
-    Attributes:
-        seconds_per_byte: The estimate, or ``None`` before the probes or two samples have arrived.
-    """
+    """Estimates the time per byte from stamped messages, which must be recorded in the order of their arrival."""
 
     def __init__(self) -> None:
-        self.seconds_per_byte: float | None = None
+        self._usual: float | None = None  # seconds per byte: the median of the samples
+        self._overdue = 0.0  # the same for the latest transfer, if it takes much longer
         self._transfers_per_sample = 1
         self._delays: deque[float] = deque(maxlen=_NUM_DELAYS)
         self._samples: deque[_Transfer] = deque(maxlen=_NUM_SAMPLES)
@@ -101,13 +99,21 @@ class LinkMeter:
         self._is_sharded = False
         self._complete_until: float | None = None  # no payload that was sent by this time is still in transit
         self._awaited: tuple[float, int] | None = None  # when a payload in transit was sent, and its size
-        self._is_overdue = False
         self._expects_probes = False
+
+    @property
+    def seconds_per_byte(self) -> float | None:
+        """The estimate for the next transfer, or ``None`` before the probes or two samples have arrived."""
+        return self._overdue or self._usual
+
+    def num_full_transfers(self, num_transfers: int) -> float:
+        """Return the time for several transfers relative to that of the next. A stall is not expected to repeat."""
+        return max(num_transfers * (self._usual or 0.0) / self._overdue, 1) if self._overdue else num_transfers
 
     @property
     def is_probing(self) -> bool:
         """Whether the first estimate is about to come from probes."""
-        return self._probes is not None and self.seconds_per_byte is None
+        return self._probes is not None and self._usual is None
 
     def set_layout(self, num_fragments: int, num_syncer_shards: int) -> None:
         """Choose the size of a sample. Transfers with different shards overlap, so only their sum is meaningful."""
@@ -154,7 +160,7 @@ class LinkMeter:
         if self._complete_until is None:
             self._complete_until = stamp.sent_at
         self._awaited = self._awaited or stamp.last_payload
-        if self._awaited is None or self.seconds_per_byte is None:
+        if self._awaited is None:
             return
         sent_at, num_bytes = self._awaited
         if sent_at <= self._complete_until or num_bytes <= 0:
@@ -163,33 +169,30 @@ class LinkMeter:
         # Times on the sender's clock, so that the delay of the small message itself does not count.
         began_at = max(sent_at, self._busy_until - min(self._delays))
         at_least = (stamp.sent_at - began_at - _RETRANSMISSION_SECONDS) / num_bytes
-        if at_least > _OVERDUE_RATIO * self.seconds_per_byte or self._is_overdue:
-            self._is_overdue = True
-            self.seconds_per_byte = max(self.seconds_per_byte, at_least)
+        if self._is_overdue(at_least):
+            self._overdue = max(self._overdue, at_least)
+
+    def _is_overdue(self, seconds_per_byte: float) -> bool:
+        return self._usual is not None and seconds_per_byte > _OVERDUE_RATIO * self._usual
 
     def _add_probe(self, seconds: float, num_bytes: int) -> None:
         if self._probes is None:
             return
         self._probes.append(seconds / num_bytes if seconds > NOISE_SECONDS else 0.0)
         if len(self._probes) == NUM_PROBES:
-            if self.seconds_per_byte is None or self._expects_probes:
+            if self._usual is None or self._expects_probes:
                 self._expects_probes = False
-                self._samples.clear()
-                self.seconds_per_byte = statistics.median(self._probes)
-                self._samples.append(_Transfer(self.seconds_per_byte * num_bytes, num_bytes))
+                self._usual, self._overdue = statistics.median(self._probes), 0.0
+                self._samples = deque([_Transfer(self._usual * num_bytes, num_bytes)], maxlen=_NUM_SAMPLES)
             self._probes = None
 
     def _add_transfer(self, transfer: _Transfer) -> None:
-        if self._is_overdue:  # the link has changed, so the earlier samples must not outvote this one
-            self._is_overdue = False
-            self.seconds_per_byte = transfer.seconds_per_byte
-            self._samples = deque([transfer], maxlen=_NUM_SAMPLES)
-            self._transfers.clear()
-            return
         self._transfers.append(transfer)
         if len(self._transfers) >= self._transfers_per_sample:
             self._add_sample(_total(*self._transfers))
             self._transfers.clear()
+        if self._overdue:  # until a transfer takes the usual time, or the samples confirm a slower link
+            self._overdue = transfer.seconds_per_byte if self._is_overdue(transfer.seconds_per_byte) else 0.0
 
     def _add_sample(self, sample: _Transfer) -> None:
         if not self._samples:
@@ -197,7 +200,7 @@ class LinkMeter:
             return
         # While one payload waits for a lost packet, the next ones pass on other streams. They are delivered right after
         # it, and would make the link look unlimited.
-        if sample.was_queued and _OVERDUE_RATIO * sample.seconds_per_byte < self._samples[-1].seconds_per_byte:
+        if sample.was_queued and sample.seconds_per_byte < _BUNCHED_RATIO * self._samples[-1].seconds_per_byte:
             sample = _total(self._samples.pop(), sample)
         self._samples.append(sample)
-        self.seconds_per_byte = statistics.median_low(one.seconds_per_byte for one in self._samples)
+        self._usual = statistics.median_low(one.seconds_per_byte for one in self._samples)

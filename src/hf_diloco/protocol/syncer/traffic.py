@@ -76,7 +76,10 @@ class Traffic:
             self._planned_for = links, wanted_interval, idle
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle)
         for member in measured:
-            member.is_too_slow = self.upload_plan(member).needed_speedup is not None
+            # Discarded work is lost, so one stalled update counts only by its share of the whole model.
+            share = member.upload_meter.num_full_transfers(len(member.fragments)) / len(member.fragments)
+            speedup = self.upload_plan(member).needed_speedup
+            member.is_too_slow = speedup is not None and (member.is_too_slow or speedup * share > 1)
         if self._config.is_automatic("sync_every"):
             self.min_interval = self.plan.min_interval
         self._interval = max(wanted_interval, self.plan.min_interval)

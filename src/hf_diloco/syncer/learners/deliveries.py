@@ -40,9 +40,11 @@ class Deliveries:
     def steps_left(self, member: Member, now: float) -> float:
         """Return how many more steps a learner can take without delaying the end."""
         seconds = self._delivery_seconds(member)
+        # Learners that wait for data take whatever returns to the pool, such as discarded work.
+        quicker = [other for other in self._quicker(member, seconds, now) if other.activity is Activity.OUT_OF_DATA]
         if member.activity is Activity.OUT_OF_DATA and member.steps:  # a few more steps would restart its delivery
             seconds *= 2
-        quicker = [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
+        quicker += [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
         if not quicker:
             return math.inf
         # The last updates of each learner queue behind one that is in transit.
@@ -82,7 +84,7 @@ class Deliveries:
             work += max(member.steps - settled_steps, 0) * self._measure.share_of_step(member)
             if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
                 num_left = sum(member.fragments[index].merged_steps < member.steps for index in member.to_merge)
-                seconds = (num_left - 1) * self._rounds.traffic.upload_seconds(member)
+                seconds = self._upload_seconds(member, num_left - 1)
         return self._work_within(seconds, quicker) > work
 
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
@@ -102,7 +104,10 @@ class Deliveries:
 
     def _delivery_seconds(self, member: Member) -> float:
         """Return how long a learner's link needs to deliver an update of every fragment."""
-        return self._rounds.traffic.upload_seconds(member) * len(member.fragments)
+        return self._upload_seconds(member, len(member.fragments))
+
+    def _upload_seconds(self, member: Member, num_updates: int) -> float:
+        return self._rounds.traffic.upload_seconds(member) * member.upload_meter.num_full_transfers(num_updates)
 
     def _work_left(self, member: Member, now: float) -> float:
         if self._run_spec.length.unit is Unit.EPOCHS:
