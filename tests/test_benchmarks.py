@@ -60,6 +60,11 @@ def test_two_homes_finish_sooner_than_one_machine_and_as_planned(layout, tmp_pat
     assert 1.5 < figures(output, "The speedup is #,")[0] < 2
 
 
+def test_plan_counts_what_the_learner_beside_the_syncer_trains_during_the_last_uploads(tmp_path):
+    output = run_benchmark("whole_job_virtual.py together --steps 200 --upload-steps 700", tmp_path)
+    assert figures(output, "plan expects #") == pytest.approx(figures(output, "written at #"), rel=0.15)
+
+
 def test_learners_with_nearly_equal_links_deliver_once_and_together(tmp_path):
     output = run_benchmark("whole_job_virtual.py cloud --steps 200 --upload-steps 700", tmp_path)
     assert figures(output, "written at #") == pytest.approx(figures(output, "plan expects #"), rel=0.05)

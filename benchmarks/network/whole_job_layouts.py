@@ -40,12 +40,13 @@ LAYOUTS = {
 
 
 def planned_steps(layout: Layout, upload_steps: float, num_parameters: int, num_fragments: int) -> float:
-    """Return the time that `hf-diloco plan` expects. It knows nothing of late starts and preemptions."""
+    """Return the time that `hf-diloco plan` expects. It knows neither the times of starts nor preemptions."""
     mbit = 16e-6 * num_parameters / upload_steps
     rates = {"learner_mbit": mbit, "learner_download_mbit": DOWNLOAD_FACTOR * mbit, "syncer_mbit": 1e9}
     site = Site(num_learners=len(layout.starts), step_seconds=1.0, **rates)
     needs = Needs({"all": (num_parameters,)}, SyncerConfig(num_fragments=num_fragments), site.num_learners, site=site)
-    return job_seconds(needs, site, layout.num_steps, is_syncer_at_home=layout.is_syncer_at_home)
+    shape = {"is_syncer_at_home": layout.is_syncer_at_home, "others_join_late": any(layout.starts)}
+    return job_seconds(needs, site, layout.num_steps, **shape)
 
 
 class Stay(NamedTuple):

@@ -1,6 +1,6 @@
 """Estimates the time from the first call of ``train()`` until the model is written.
 
-All learners start together with the base model, and share the data. `benchmarks/network/whole_job_virtual.py`
+All learners have the base model, and share the data. `benchmarks/network/whole_job_virtual.py`
 compares the estimates with simulated runs.
 """
 
@@ -9,14 +9,17 @@ from __future__ import annotations
 from dataclasses import replace
 
 from hf_diloco.protocol.link_meter import NUM_PROBES, probe_bytes
-from hf_diloco.protocol.syncer.link_policy import LinkSteps, plan_links, relative_size
+from hf_diloco.protocol.syncer.link_policy import LinkSteps, finest_format, plan_links, relative_size
 from hf_diloco.simulate.plan import Needs, Site
 
 
-def job_seconds(needs: Needs, site: Site, num_steps: int, *, is_syncer_at_home: bool = False) -> float:
+def job_seconds(
+    needs: Needs, site: Site, num_steps: int, *, is_syncer_at_home: bool = False, others_join_late: bool = False
+) -> float:
     """Estimate the duration of a job that takes one machine ``num_steps`` steps.
 
-    A syncer at home runs on the first learner's machine, so all other learners share that machine's link.
+    A syncer at home runs on the first learner's machine, so all other learners share that machine's link. If they
+    join just after its first merges, they download those before they train.
     """
     num_local = int(is_syncer_at_home)
     num_remote = site.num_learners - num_local
@@ -32,11 +35,14 @@ def job_seconds(needs: Needs, site: Site, num_steps: int, *, is_syncer_at_home: 
     probe_steps = link.upload * NUM_PROBES * probe_bytes(num_parameters) / (2 * num_parameters)
     delivery_steps = link.upload * relative_size(upload.wire_format)
     merge_steps = num_fragments / needs.max_merges_per_second(site) / site.step_seconds
-    training_steps = probe_steps + num_steps / site.num_learners
-    total_steps = training_steps + max(delivery_steps, merge_steps)
-    if is_syncer_at_home:  # the local learner does the work that the others would deliver too late
-        total_steps = min(total_steps, num_steps + merge_steps)
-    return total_steps * site.step_seconds
+    if not is_syncer_at_home:
+        return (probe_steps + num_steps / site.num_learners + max(delivery_steps, merge_steps)) * site.step_seconds
+    # The local learner trains while the others do not. Their last updates queue behind one that is in transit.
+    idle_steps = delivery_steps * (1 + 1 / num_fragments)
+    if others_join_late:
+        idle_steps += probe_steps + link.download * relative_size(finest_format(link.download / upload.interval))
+    training_steps = min((num_steps + num_remote * idle_steps) / site.num_learners, num_steps)
+    return (training_steps + merge_steps) * site.step_seconds
 
 
 def _link_to_home(needs: Needs, site: Site, num_remote: int) -> LinkSteps:
