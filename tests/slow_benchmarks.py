@@ -209,6 +209,11 @@ def test_whole_job_benchmark_runs(tmp_path):
     assert max(alone, saved) < base
 
 
+def test_whole_job_benchmark_times_ddp(tmp_path):
+    output = run_benchmark("whole_job.py new cloud --steps 60 --upload-steps 5 --ddp", tmp_path)
+    assert min(figures(output, "steps of # and # s")) > 5
+
+
 def test_slow_learner_benchmark_runs(tmp_path):
     output = run_benchmark("slow_learner.py new --steps 200", tmp_path, may_miss_target=True)
     for learner_id in range(3):

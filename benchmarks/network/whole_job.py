@@ -9,14 +9,18 @@ By default, the model is a random Llama of 4 M parameters, and the links are sca
 fine-tunes a Hub model on links of 20 Mbit/s up and 100 down. Exits with 1 if a healthy learner was disconnected, or if
 the speedup is below 0.75 per machine, or 0.6 until every `train()` has returned. Needs root, gcc and iproute2.
 
+`--ddp` instead times two steps of DDP with bf16 gradients on the same links, and extrapolates them to the job.
+
     python benchmarks/network/whole_job.py NEW_DIRECTORY homes
     python benchmarks/network/whole_job.py NEW_DIRECTORY cloud --main-job
+    python benchmarks/network/whole_job.py NEW_DIRECTORY cloud --ddp
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import random
 import sys
@@ -44,6 +48,7 @@ MAIN_JOB = {
     "upload_mbit": 20.0,
 }
 _NUM_HELD_OUT = 64
+_NUM_DDP_STEPS = 2
 _SPARE_SECONDS = 1800
 
 
@@ -131,6 +136,17 @@ class Job:
         padding = sum(max(self._options.step_seconds - seconds, 0) for seconds in durations)
         return self._written_at("alone") - times["called"][0] + padding
 
+    def time_ddp(self) -> list[float]:
+        """Return the seconds of the first steps of DDP, with one rank on each learner's host."""
+        options, num_ranks = self._options, len(self._layout.starts)
+        script = [Path(__file__).absolute().with_name("whole_job_ddp.py"), options.model]
+        script += ["--steps", _NUM_DDP_STEPS, "--step-seconds", options.step_seconds]
+        group = {"MASTER_ADDR": far_address(0), "MASTER_PORT": 29500, "WORLD_SIZE": num_ranks}
+        for rank in range(num_ranks):
+            self._hosts.start(rank, [sys.executable, *script], RANK=rank, GLOO_SOCKET_IFNAME="far", **group)
+        self._hosts.wait_until(self._hosts.have_finished, "DDP", self._patience_seconds)
+        return json.loads((self._hosts.directory / "ddp.json").read_text())
+
     def train_together(self) -> None:
         hosts, layout = self._hosts, self._layout
         flags = ["--expected-learners", len(layout.starts)] if layout.waits_for_all else []
@@ -166,11 +182,22 @@ class Job:
         return Outcome(alone_seconds / step_seconds, written_at, stays, planned)
 
 
+def describe_ddp(durations: list[float], layout: Layout, step_seconds: float) -> str:
+    num_steps = math.ceil(layout.num_steps / len(layout.starts))
+    seconds = num_steps * min(durations)
+    return (
+        f"DDP: steps of {' and '.join(f'{one:.1f}' for one in durations)} s. Extrapolated from the fastest, its "
+        f"{num_steps} steps take {seconds:.0f} s, which is {seconds / (layout.num_steps * step_seconds):.1f} times "
+        "as long as one machine."
+    )
+
+
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=lambda text: Path(text).absolute())
     parser.add_argument("layout", choices=LAYOUTS)
     parser.add_argument("--main-job", action="store_true", help=f"change the defaults to {MAIN_JOB}")
+    parser.add_argument("--ddp", action="store_true", help="time DDP instead")
     parser.add_argument("--model", help="a Hub model")
     parser.add_argument("--steps", type=int, help="that one machine needs")
     parser.add_argument("--step-seconds", type=float)
@@ -200,6 +227,9 @@ def main() -> None:
     upload_mbit = options.upload_mbit or model_mbit / (options.upload_steps * options.step_seconds)
     with emulated_hosts(links_of(layout, upload_mbit), directory) as hosts:
         job = Job(hosts, layout, options)
+        if options.ddp:
+            print(describe_ddp(job.time_ddp(), layout, options.step_seconds))
+            return
         job.train_together()
         alone_seconds = job.train_alone()
     tape = read_tape(directory / "run/tape.jsonl")

@@ -9,7 +9,9 @@ Virtual learners send no heartbeats, so one that is still downloading long after
     homes     the syncer runs beside the first learner, and the second starts 30 steps later in another home
     together  the same, but both start at once, with --expected-learners 2
     four      like cloud, with four learners that start 30 steps apart, of which the last is preempted and returns
-    single    like cloud, with one learner, which shows what the second one adds
+    single    like cloud, with one learner
+
+One machine needs no syncer, so a grid also compares `cloud` and `four` with `single`, to show what more learners add.
 
 By default, the learners hold a stand-in model, and only the time is measured. With `--sft` they fine-tune the small
 Llama of the quality benchmark, which needs `apt-get install dict-gcide`. *Progress* is the fall of the saved model's
@@ -113,6 +115,11 @@ def simulate(
     return Outcome(layout.num_steps, run.saved_at / STEP_SECONDS, stays, planned), run
 
 
+def _has_baseline(layout: Layout) -> bool:
+    """Return whether the first learner alone would take longer than one machine, because it has to upload."""
+    return len(layout.starts) > 1 and not layout.is_syncer_at_home
+
+
 def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) -> str:
     """Return the description of one job, or its cell in the grid."""
     options = {name: getattr(arguments, name) for name in ("num_fragments", "uploads_base", "seed")}
@@ -126,13 +133,18 @@ def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) 
     else:
         outcome, _ = simulate(layout, upload_steps, **options)
         extra = f", {outcome.plan_error:+.0%}" if arguments.grid else ""
+        if arguments.grid and _has_baseline(layout):
+            single, _ = simulate(LAYOUTS["single"]._replace(num_steps=layout.num_steps), upload_steps, **options)
+            extra += f", {single.written_at / outcome.written_at:.2f}"
     return f"{outcome.speedup:.2f} ({outcome.return_speedup:.2f}){extra}" if arguments.grid else f"{outcome}{extra}"
 
 
 def print_grid(name: str, arguments: argparse.Namespace) -> None:
     uploads = arguments.upload_steps or GRID_UPLOAD_STEPS
     extra = "the progress" if arguments.sft else "the error of `plan`"
-    print(f"\n{name}: the speedup until the model is written (until all return), and {extra}\n")
+    if _has_baseline(LAYOUTS[name]) and not arguments.sft:
+        extra += ", and the speedup over `single`"
+    print(f"\n{name}: the speedup until the model is written (until all return), {extra}\n")
     print("| Steps |", " | ".join(f"Upload of {upload:,g}" for upload in uploads), "|")
     print("|--:" * (1 + len(uploads)) + "|")
     for num_steps in arguments.steps or GRID_STEPS:
