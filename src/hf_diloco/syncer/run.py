@@ -50,6 +50,7 @@ from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.hangs import Hangs
+from hf_diloco.syncer.learners.interruptions import Interruptions
 from hf_diloco.syncer.learners.progress import SharedProgress
 from hf_diloco.syncer.merge.rivals import Rivals
 from hf_diloco.syncer.merge.updates import Updates
@@ -137,6 +138,7 @@ class RunCoordinator:
         )
         self._rivals = Rivals(run_spec, self.rounds, tape)
         self.hangs = Hangs(self.rounds.members, tape)
+        self._interruptions = Interruptions(self.rounds)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
     def _resume(self, saved: SavedRun, resumption: Resumption, directory: RunDirectory) -> Recovered:
@@ -244,10 +246,12 @@ class RunCoordinator:
         self.progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
         self._handle(learner_id, self.progress.on_run_clock(learner_id, hello))
+        self._interruptions.review(self.rounds.members[learner_id], time.monotonic())
 
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
         if self._is_connected(learner_id):
+            self._interruptions.record_lost_connection(self.rounds.members[learner_id], time.monotonic())
             preemption = self._preemptions.get(learner_id)
             goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
             self._remove(learner_id, goodbye)
@@ -301,6 +305,7 @@ class RunCoordinator:
         self.ledger.bytes_received += 0 if payload is None or isinstance(message, ms.Probe) else payload.numel()
         if isinstance(message, ms.Alive | ms.Progress | ms.DataReport):
             self.hangs.record_progress(learner_id, time.monotonic())
+            self._interruptions.review(self.rounds.members[learner_id], time.monotonic())
         match message:
             case ms.Alive():
                 if message.begins_evaluation:
@@ -495,6 +500,7 @@ class RunCoordinator:
                     self._links.drop(action.old_id, reason)  # which empties its queue
                 case RetireLearner():
                     self.ledger.retire(action.learner_id)
+                    self._interruptions.forget(action.learner_id)
                     self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
                     self._updates.drop()  # now, because a shard that restarts during the save forgets the update

@@ -114,7 +114,8 @@ class Member:
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
     is_too_slow: bool = False  # its link needs too many merge intervals for an update
     is_too_late: bool = False  # its updates would arrive after the end of the run
-    probed_at: float = -math.inf  # in either case, the outer step at which its link was last measured
+    is_unsteady: bool = False  # its connections break before its updates arrive
+    probed_at: float = -math.inf  # in these cases, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
     made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
     final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
@@ -147,8 +148,8 @@ class Member:
 
     @property
     def can_help(self) -> bool:
-        """Whether the learner's link is fast enough for its work to be worth merging."""
-        return not (self.is_too_slow or self.is_too_late)
+        """Whether the learner's link is good enough for its work to be worth merging."""
+        return not (self.is_too_slow or self.is_too_late or self.is_unsteady)
 
     @property
     def answer_seconds(self) -> float:

@@ -1,0 +1,70 @@
+"""Sets aside a learner whose connections keep breaking before any of its updates gets through.
+
+Such a learner is never absent for long, so no timeout would release its data or let the final merges close. Like any
+learner that cannot help, it gets no data and nothing waits for it, until a connection lasts or the others leave.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hf_diloco.protocol.syncer.ending import MERGING
+from hf_diloco.protocol.syncer.member_states import Activity
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
+from hf_diloco.protocol.syncer.rounds import Rounds
+
+
+@dataclass
+class _Streak:
+    """The connections of a learner that were lost during a transfer, while none of its work was merged."""
+
+    incarnation: str
+    merged: list[str | None]  # its last merged update of each fragment
+    seconds: float = 0.0
+
+
+class Interruptions:
+    """Sets ``Member.is_unsteady``."""
+
+    def __init__(self, rounds: Rounds) -> None:
+        self._rounds = rounds
+        self._streaks: dict[int, _Streak] = {}
+
+    def record_lost_connection(self, member: Member, now: float) -> None:
+        """Count a connection that has ended. Call this while the learner's requests are still recorded."""
+        if member.requests or any(held.in_flight for held in member.fragments):
+            # One connection is never enough, however long it has lasted.
+            self._streak(member).seconds += min(now - member.linked_at, _max_seconds(member) / IDLE_STEPS)
+
+    def review(self, member: Member, now: float) -> None:
+        """Decide whether a connected learner is set aside."""
+        if member.learner_id not in self._streaks:
+            return
+        has_failed = self._streak(member).seconds >= _max_seconds(member)
+        has_recovered = now >= member.linked_at + _max_seconds(member)
+        if has_failed and has_recovered:
+            self.forget(member.learner_id)
+        member.is_unsteady = has_failed and not has_recovered and not self._is_needed(member, now)
+
+    def forget(self, learner_id: int) -> None:
+        """Drop the record of a learner."""
+        self._streaks.pop(learner_id, None)
+
+    def _streak(self, member: Member) -> _Streak:
+        merged = [held.merged_update for held in member.fragments]
+        streak = self._streaks.get(member.learner_id)
+        if streak is None or streak.incarnation != member.incarnation or streak.merged != merged:
+            streak = self._streaks[member.learner_id] = _Streak(member.incarnation, merged)
+        return streak
+
+    def _is_needed(self, member: Member, now: float) -> bool:
+        """Return whether the other learners are too few to complete the run."""
+        members = self._rounds.members
+        nearby = [*members.present, *(members[learner_id] for learner_id in members.may_return(now))]
+        others = [one for one in nearby if one is not member and one.activity is not Activity.FINISHED_EARLY]
+        num_helping = sum(other.can_help for other in others)
+        return self._rounds.phase in MERGING and num_helping < self._rounds.config.min_quorum
+
+
+def _max_seconds(member: Member) -> float:
+    return IDLE_STEPS * max(IDLE_SECONDS, member.step_seconds)
