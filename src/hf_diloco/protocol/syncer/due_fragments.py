@@ -71,11 +71,9 @@ class DueFragments(dict[int, int]):
             return round(ramp_steps * (1 + math.log(step / _RAMP_DIVISOR)))
         return round(step + ramp_steps * math.log(self._sync_every))
 
-    def expedite(self, present: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
+    def expedite(self, delivering: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:
         """Schedule immediate rounds so that the remaining steps of departing learners are merged before they exit."""
-        for member in present:
-            if not member.to_merge:
-                continue
+        for member in delivering:
             for fragment_index in member.to_merge.difference(self, open_fragments, member.requests):
                 if member.may_be_asked(fragment_index):
                     self[fragment_index] = outer_step

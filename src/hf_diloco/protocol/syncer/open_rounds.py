@@ -26,6 +26,7 @@ from hf_diloco.protocol.messages import (
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
+from hf_diloco.protocol.syncer.ending import MERGING, RunPhase
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
@@ -115,7 +116,8 @@ class OpenRounds:
     def __init__(
         self,
         config: SyncerConfig,
-        incarnation: int,
+        current: Sequence[Version],
+        due: DueFragments,
         members: Members,
         pace: Pace,
         flow: Flow,
@@ -126,7 +128,9 @@ class OpenRounds:
     ) -> None:
         self._last_closed = list(last_closed)  # by fragment
         self._config = config
-        self._incarnation = incarnation
+        self._current = current
+        self._due = due
+        self._incarnation = current[0].incarnation
         self._members = members
         self._pace = pace
         self._flow = flow
@@ -153,15 +157,33 @@ class OpenRounds:
             del self._queues[fragment_index]
         return round
 
-    def open_due(self, due: DueFragments, current: Sequence[Version], now: float, *, final: bool) -> None:
-        """Open a round for each fragment in ``due`` that can reach a quorum, up to the limit on concurrent rounds."""
+    def advance(self, phase: RunPhase, outer_step: int, now: float) -> list[Send | MergeRound | DiscardRound]:
+        """Close the complete rounds, open the due ones and request updates."""
+        present = self._members.present
+        awaited = [member for member in present if member.can_help and self._traffic.is_awaited(member)]
+        actions = self._close_complete(now)
+        while phase in MERGING:
+            num_open = len(self.opened)
+            self._open_due(awaited, now, final=phase is RunPhase.DRAINING)
+            actions += self._ask(awaited, now)
+            # If a new round expects no answer, no later message would close it.
+            if len(self.opened) == num_open or not (closing := self._close_complete(now)):
+                break
+            actions += closing
+        if phase is RunPhase.TRAINING and len(awaited) < len(present):
+            for member in present:
+                actions += self._ask_ahead(member, outer_step, now)
+        return actions
+
+    def _open_due(self, awaited: Sequence[Member], now: float, *, final: bool) -> None:
+        """Open a round for each due fragment that can reach a quorum, up to the limit on concurrent rounds."""
+        due, current = self._due, self._current
         for index, queue in self._queues.items():
             if not queue[-1].is_open and queue[-1].answered.keys() - {one.learner_id for one in self._members.working}:
                 due.setdefault(index, current[index].outer_step)  # without that learner, the clock may stand still
         if not due:
             return
         present = self._members.present
-        awaited = [member for member in present if self._traffic.is_awaited(member)]
         limit = self._flow.max_open_rounds()
         if not any(member.connection is Connection.LEAVING for member in present):
             limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, limit)
@@ -169,7 +191,7 @@ class OpenRounds:
         opened = self.opened
         num_new = 0
         for fragment_index, outer_step in list(due.items()):
-            if len(opened) + num_new >= limit or not self._are_links_free(awaited, num_new, now):
+            if len(opened) + num_new >= limit:
                 return
             if fragment_index in opened:
                 continue
@@ -186,6 +208,8 @@ class OpenRounds:
             )
             if is_early and self._excludes_a_learner(round, awaited):
                 continue
+            if not self._are_links_free(awaited, num_new, now):
+                return
             num_ready = sum(self._can_ask(member, fragment_index) for member in awaited)
             if final and not round.updates and not present and not self._members.may_return(now):
                 del due[fragment_index]  # no remaining learner can have anything to merge
@@ -196,9 +220,9 @@ class OpenRounds:
                 self._queues[fragment_index] = [round]
                 num_new += 1
 
-    def round_final(self, current: Sequence[Version], index: int, now: float) -> MergeRound:
+    def round_final(self, index: int, now: float) -> MergeRound:
         """Begin the merge without updates that rounds a fragment's final parameters."""
-        outer_step = current[index].outer_step + 1
+        outer_step = self._current[index].outer_step + 1
         round = OpenRound(self._new_id(), index, is_open=True, outer_step=outer_step, opened_at=now, final=True)
         self._queues.setdefault(index, []).insert(0, round)
         return self._merge(round, 0, now)
@@ -231,7 +255,7 @@ class OpenRounds:
         waiting = (member for member in awaited if member.fragments[round.fragment_index].awaits_merge)
         return any(not self._is_straggler(round, member) for member in waiting)
 
-    def ask(self, current: Sequence[Version], now: float) -> list[Send]:
+    def _ask(self, awaited: Sequence[Member], now: float) -> list[Send]:
         """Request the updates that the collecting rounds lack."""
         actions: list[Send] = []
         for num_older_rounds, (index, round) in enumerate(self.opened.items()):
@@ -239,21 +263,18 @@ class OpenRounds:
                 continue
             members = [
                 member
-                for member in self._members.present
+                for member in (self._members.present if round.final else awaited)
                 if not (index in member.requests or member.learner_id in round.answered)  # the cheapest test
-                and (round.final or self._traffic.is_awaited(member))
                 and self._can_ask(member, index)
                 and self._flow.may_ask(member, num_older_rounds + member.num_late_requests)
                 and self._traffic.is_free(member, now)
             ]
             if members:
-                ask = Ask(round=round.id, fragment_index=index, version=current[index])
+                ask = Ask(round=round.id, fragment_index=index, version=self._current[index])
                 actions += self._requests.send(members, ask, now)
         return actions
 
-    def ask_ahead(
-        self, member: Member, due: DueFragments, current: Sequence[Version], outer_step: int, now: float
-    ) -> list[Send]:
+    def _ask_ahead(self, member: Member, outer_step: int, now: float) -> list[Send]:
         """Request an update from a learner that the rounds do not wait for, if its link is free."""
         if not member.can_help:
             return self._requests.set_aside(member, outer_step)
@@ -262,11 +283,11 @@ class OpenRounds:
         num_in_rounds = sum(member.learner_id in round.updates for queue in self._queues.values() for round in queue)
         if not self._flow.may_ask(member, len(member.requests) + num_in_rounds):
             return []
-        askable = [index for index in range(len(current)) if self._can_ask(member, index)]
-        index = self._requests.choose_ahead(member, askable, due, outer_step)
+        askable = [index for index in range(len(self._current)) if self._can_ask(member, index)]
+        index = self._requests.choose_ahead(member, askable, self._due, outer_step)
         if index is None:
             return []
-        ask = Ask(round=self._new_id(), fragment_index=index, version=current[index])
+        ask = Ask(round=self._new_id(), fragment_index=index, version=self._current[index])
         return self._requests.send([member], ask, now, is_late=True)
 
     def add(self, member: Member, update: Update, request: Request, now: float, *, stale_anchor: bool) -> AcceptUpdate:
@@ -300,12 +321,12 @@ class OpenRounds:
         is_held = any(self.update_of(learner_id, fragment_index) for learner_id in learner_ids)
         return None if is_expected or is_held else self._last_closed[fragment_index]
 
-    def cancel(self, fragment_index: int, due: DueFragments) -> list[Send | DiscardRound]:
+    def cancel(self, fragment_index: int) -> list[Send | DiscardRound]:
         """Cancel a fragment's round, even if it is already being merged, and schedule the fragment again."""
         actions: list[Send | DiscardRound] = []
         while fragment_index in self._queues:
             round = self._pop(fragment_index)
-            due.setdefault(fragment_index, round.outer_step)
+            self._due.setdefault(fragment_index, round.outer_step)
             asked = [one for one in self._members.values() if round.has_asked(one)]
             actions += [*self._announce_close(round, asked), DiscardRound(round.id)]
         return actions
@@ -315,7 +336,7 @@ class OpenRounds:
         closed = RoundClosed(round=round.id, fragment_index=round.fragment_index, is_missed=is_missed)
         return [Send(recipients, closed)] if recipients else []
 
-    def close(self, now: float) -> list[Send | MergeRound | DiscardRound]:
+    def _close_complete(self, now: float) -> list[Send | MergeRound | DiscardRound]:
         """Close the rounds in which all learners have answered or the grace window has expired."""
         actions: list[Send | MergeRound | DiscardRound] = []
         quorum = self._members.quorum()

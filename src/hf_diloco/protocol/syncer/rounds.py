@@ -103,9 +103,11 @@ class Rounds:
         self._downloads = Downloads(config, self.members, self._flow, self.traffic, self.current, self._previous)
         # The fragments that no merge changes any more.
         self._final = set(range(config.num_fragments) if recovered and recovered.ended else ())
+        self._due = DueFragments(config)
         self.open_rounds = OpenRounds(
             config,
-            incarnation,
+            self.current,
+            self._due,
             self.members,
             self._pace,
             self._flow,
@@ -116,7 +118,6 @@ class Rounds:
         )
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
-        self._due = DueFragments(config)
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
         self._ending = Ending(config, self.members, phase, completion)
         self.has_values = recovered is not None
@@ -205,7 +206,7 @@ class Rounds:
         if self.phase in MERGING:
             self._final.difference_update(fragment_indices)
         for fragment_index in fragment_indices:
-            self._actions += self.open_rounds.cancel(fragment_index, self._due)
+            self._actions += self.open_rounds.cancel(fragment_index)
         for member in self.members.values():
             self._reconnect(member, fragment_indices, False)
             if member.to_merge:  # a leaving learner's answers may have been in the cancelled rounds
@@ -428,7 +429,7 @@ class Rounds:
         self.traffic.refresh(self.outer_step, self._due.wanted_interval)
         self._advance_clock()
         self._finish(now)
-        self._advance_rounds(now)
+        self._actions += self.open_rounds.advance(self.phase, self.outer_step, now)
         if self.phase is RunPhase.DRAINING and not self._due and not self.open_rounds.opened:
             self._conclude(now)
         self._publish()
@@ -438,21 +439,6 @@ class Rounds:
         self._actions = []
         return actions
 
-    def _advance_rounds(self, now: float) -> None:
-        """Close the complete rounds, open the due ones and request their updates."""
-        self._actions += self.open_rounds.close(now)
-        while self.phase in MERGING:
-            num_open = len(self.open_rounds.opened)
-            self.open_rounds.open_due(self._due, self.current, now, final=self.phase is RunPhase.DRAINING)
-            self._actions += self.open_rounds.ask(self.current, now)
-            # If a new round expects no answer, no later message would close it.
-            if len(self.open_rounds.opened) == num_open or not (closing := self.open_rounds.close(now)):
-                break
-            self._actions += closing
-        if self.phase is RunPhase.TRAINING:
-            for member in self.members.present:
-                self._actions += self.open_rounds.ask_ahead(member, self._due, self.current, self.outer_step, now)
-
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""
         for index in sorted(set(range(len(self.current))) - self._final):
@@ -461,7 +447,7 @@ class Rounds:
             if self._downloads.needs_final_rounding(index):
                 reachable = [member.fragments[index].reachable for member in self.members.connected()]
                 if index not in self._remote_fragments or any(reachable):
-                    self._actions.append(self.open_rounds.round_final(self.current, index, now))
+                    self._actions.append(self.open_rounds.round_final(index, now))
                 elif reachable:
                     return  # its shard is restarting
             self._final.add(index)
@@ -543,8 +529,8 @@ class Rounds:
             return
         self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
-        awaited = filter(self.traffic.is_awaited, self.members.present)
-        self._due.expedite(awaited, self.open_rounds.opened, self.outer_step)
+        delivering = [one for one in self.members.present if one.to_merge and self.traffic.is_awaited(one)]
+        self._due.expedite(delivering, self.open_rounds.opened, self.outer_step)
 
     def _finish(self, now: float) -> None:
         if self.members.suspended_until is not None:
