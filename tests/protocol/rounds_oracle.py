@@ -8,7 +8,6 @@ from rounds_world import NOTHING
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Version
-from hf_diloco.protocol.pace import MOST_OPEN_ROUNDS
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, Rounds
 
@@ -49,7 +48,7 @@ class ObservedRound:
     answered: set[int] = field(default_factory=set)
     num_participants: int = 0
     quorum_at: float | None = None
-    close_at: float = 0.0
+    deadlines: dict[int, float] = field(default_factory=dict)
 
 
 class Oracle:
@@ -90,7 +89,7 @@ class Oracle:
         for open_round in self.rounds.open_rounds.opened.values():
             if open_round.collecting:  # a final round may not have asked any learner yet
                 self._round(open_round.id, open_round.fragment_index)
-        assert len(self.rounds.open_rounds.opened) <= MOST_OPEN_ROUNDS
+        assert len(self.rounds.open_rounds.opened) <= SyncerConfig.max_open_rounds
         assert {r.id for r in self.rounds.open_rounds.opened.values() if r.collecting} == self.collecting.keys()
 
     def _observe(self, who: int, message: ms.Message) -> bool:
@@ -135,6 +134,7 @@ class Oracle:
         for round in self.collecting.values():
             if who not in round.answered:
                 round.asked.pop(who, None)
+                round.deadlines.pop(who, None)
 
     def _observe_answer(self, who: int, seen: ObservedLearner, update: ms.Update) -> bool:
         round = self.collecting.get(update.round)
@@ -188,26 +188,26 @@ class Oracle:
         expected = {who for who in leaving if self.learners[who].to_merge or who in accepted} or expected
         if 0 < round.num_participants < self._quorum():
             members = self.rounds.members
-            expected = {who for who in present if members[who].may_be_asked(round.fragment_index)} | away
+            return {who for who in present if members[who].may_be_asked(round.fragment_index)} | away <= round.answered
         waiting = expected - round.answered
-        if not waiting:
-            return True
-        if round.quorum_at is None and round.num_participants >= self._quorum():
+        if not waiting or not round.num_participants:
+            return not waiting
+        if round.quorum_at is None:
             round.quorum_at = self.now
-            slowest = max(self.learners[who].step_seconds for who in waiting)
-            open_round = self.rounds.open_rounds.opened.get(round.fragment_index)
-            if open_round is not None and open_round.id == round_id:
-                grace, most = open_round.grace_seconds, self.config.max_grace_seconds
-                assert min(slowest, most) <= grace <= most
-                round.close_at = self.now + grace
-            else:
-                round.close_at = self.now  # only correct if the window can be empty
-                assert self.config.max_grace_seconds == 0
-        if round.quorum_at is not None and self.now >= round.close_at:  # updates that keep arriving extend the window
-            members = [self.rounds.members[who] for who in waiting]
-            next_update_at = max(member.answered_at + member.answer_seconds for member in members)
-            round.close_at = round.quorum_at + min(next_update_at - round.quorum_at, self.config.max_grace_seconds)
-        return round.quorum_at is not None and self.now >= round.close_at
+        return self.now >= max(self._deadline(who, round_id, round) for who in waiting)
+
+    def _deadline(self, who: int, round_id: RoundId, round: ObservedRound) -> float:
+        """Return the deadline of a request. When it expires, an answer that has arrived meanwhile renews it."""
+        if self.now < round.deadlines.get(who, self.now):
+            return round.deadlines[who]
+        member, most = self.rounds.members[who], self.config.max_grace_seconds
+        earliest = round.quorum_at + min(max(member.answered_at - round.quorum_at, 0) + member.answer_seconds, most)
+        request = member.requests.get(round.fragment_index)
+        if request is None or request.round != round_id:  # the round has closed
+            return earliest
+        assert earliest <= request.deadline <= round.quorum_at + most
+        round.deadlines[who] = request.deadline
+        return request.deadline
 
     def _take_action(self, action: Action) -> None:
         match action:

@@ -9,7 +9,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.local_fragment import LocalFragment
 from hf_diloco.protocol.messages import RoundId, Send, Version
-from hf_diloco.protocol.pace import MOST_OPEN_ROUNDS, grace_seconds
+from hf_diloco.protocol.pace import grace_seconds
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
 
@@ -43,7 +43,7 @@ def test_grace_window_starts_when_quorum_is_reached():
         assert not syncer.step(who, 5, step_seconds=seconds).got(MergeRound)  # one is not a quorum of two
     syncer.now = 30.0
     syncer.answer(1, round)
-    assert syncer.rounds.open_rounds.opened[0].grace_seconds == 4.5
+    assert syncer.rounds.members[2].requests[0].deadline == 34.5
     assert syncer.rounds.wake_at <= 34.5
     assert not syncer.tick(34.4).got(MergeRound)
     syncer.tick(34.5)
@@ -68,7 +68,7 @@ def test_grace_window_is_capped():
     syncer, round = at_first_round(2, max_grace_seconds=2.5)
     syncer.rounds.members[1].step_seconds = 300.0
     syncer.answer(0, round)
-    assert syncer.rounds.open_rounds.opened[0].grace_seconds == 2.5
+    assert syncer.rounds.members[1].requests[0].deadline == 2.5
 
 
 @pytest.mark.parametrize(("limit", "closes_at"), [(None, 8.0), (6.0, 6.0)])
@@ -76,13 +76,21 @@ def test_grace_window_lasts_while_earlier_updates_arrive(limit, closes_at):
     syncer, round = at_first_round(2, max_grace_seconds=limit)
     syncer.rounds.members[1].return_trip_seconds.value = 3.0
     syncer.answer(0, round)
-    assert syncer.rounds.open_rounds.opened[0].grace_seconds == 4.0
+    assert syncer.rounds.members[1].requests[0].deadline == 4.0
     syncer.now = 4.0
     syncer.answer(1, RoundId(1, 0), fragment=1)  # it was ahead in the learner's queue
     assert not syncer.got(MergeRound)
     assert syncer.rounds.wake_at == closes_at
     (merge,) = syncer.tick(closes_at).got(MergeRound)
     assert len(merge.participants) == 1
+
+
+def test_round_does_not_wait_for_a_paused_learner_as_long_as_for_a_slow_one():
+    syncer, round = at_first_round(3)
+    syncer.rounds.members[1].step_seconds = 5.0
+    syncer.answer(0, round).tick(3.0)
+    (merge,) = syncer.answer(1, round).got(MergeRound)
+    assert [who for who, _ in merge.participants] == [0, 1]
 
 
 def test_only_permanent_departure_lowers_the_quorum():
@@ -436,4 +444,4 @@ def test_zero_step_time_does_not_raise():
     syncer.now = 5.0
     syncer.answer(0, round).merge_all().acknowledge(0)
     syncer.step(0, 9, step_seconds=5e-324)
-    assert len(syncer.rounds.open_rounds.opened) <= MOST_OPEN_ROUNDS
+    assert len(syncer.rounds.open_rounds.opened) <= SyncerConfig.max_open_rounds

@@ -5,7 +5,6 @@ from rounds_by_hand import FIRST, Syncer, finish_round
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.pace import MOST_OPEN_ROUNDS
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 
 pytestmark = pytest.mark.fast
@@ -176,7 +175,7 @@ def test_number_of_open_rounds_is_limited():
     syncer.now += 30.0
     finish_round(syncer, next(iter(syncer.rounds.open_rounds.opened)), [0])
     syncer.step(0, 24)
-    assert len(syncer.rounds.open_rounds.opened) == MOST_OPEN_ROUNDS
+    assert len(syncer.rounds.open_rounds.opened) == SyncerConfig.max_open_rounds
 
 
 # Status

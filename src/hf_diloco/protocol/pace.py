@@ -10,7 +10,6 @@ from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import Schedule
 
-MOST_OPEN_ROUNDS = int(SyncerConfig.max_open_rounds)  # the default
 _WEIGHT_OF_NEWEST = 0.2
 _MAX_STEP_FACTOR = 4  # multiple of the average step time; limits the effect of evaluation pauses
 _REPORT_EVERY_SECONDS = 0.05
@@ -92,13 +91,15 @@ class Pace:
         self.sync_seconds = Average()  # from closing to applied
         self.round_seconds = Average()  # from opening to merged
 
-    def grace_seconds(self, step_seconds: float, slowest_seconds: float, interval_seconds: float) -> float:
-        """Return the grace window from Eq. 3 of the paper, with ``slowest_seconds`` as a lower bound.
+    def grace_seconds(self, step_seconds: float, answer_seconds: float, interval_seconds: float) -> float:
+        """Return the grace window from Eq. 3 of the paper, but at least the time that a learner needs to answer.
 
-        ``slowest_seconds`` is the step time plus network latency of the slowest pending learner. Without this bound,
-        the window would be zero once the latency reaches tau steps, and every merge would include only one learner.
+        Without this bound, the window would be zero once the latency reaches tau steps, and every merge would include
+        only one learner. The upper limit is the run's setting, or by default about two merge intervals.
         """
-        limit = self.max_grace_seconds(interval_seconds)
+        limit = self._config.max_grace_seconds
+        if limit is None:
+            limit = max(2 * interval_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
         by_eq_3 = grace_seconds(
             step_seconds=step_seconds,
             quorum_seconds=self.quorum_seconds.get(),
@@ -107,15 +108,9 @@ class Pace:
             grace_fraction=self._config.grace_fraction,
             max_grace_seconds=limit,
         )
-        return min(max(by_eq_3, slowest_seconds), limit)
+        return min(max(by_eq_3, answer_seconds), limit)
 
-    def max_grace_seconds(self, interval_seconds: float) -> float:
-        """Return the longest grace window: the run's setting, or by default about two merge intervals."""
-        if self._config.max_grace_seconds is not None:
-            return self._config.max_grace_seconds
-        return max(2 * interval_seconds + self.quorum_seconds.get(), _MIN_PATIENCE_SECONDS)
-
-    def most_open_rounds(self, step_seconds: float, interval: float, limit: int = MOST_OPEN_ROUNDS) -> int:
+    def most_open_rounds(self, step_seconds: float, interval: float, limit: int) -> int:
         """Return the number of concurrent rounds needed to keep up with training, clamped to ``[tau, limit]``.
 
         The result is large enough for each fragment to be merged once every ``interval`` steps.

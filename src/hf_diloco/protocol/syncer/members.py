@@ -34,6 +34,7 @@ _SILENT_SECONDS, _SILENT_STEPS = 5.0, 3  # the corresponding limits for showing 
 RETIRED = -1  # in checkpoints, the id under which the learners that departed long ago are summed up
 _MIN_DEPARTED = 16  # departed learners that are kept individually
 RETURN_SECONDS = 3600.0  # until a disconnected learner counts as departed, and an incomplete run ends without it
+LATE = -math.inf  # the deadline of a request that no round waits for; its update joins the next one on arrival
 
 
 class Request(NamedTuple):
@@ -44,7 +45,11 @@ class Request(NamedTuple):
     steps: int  # that the learner had reported by then
     num_tokens: int  # merged into the fragment by then; the learner trains on while a late update travels
     upload_seconds: float  # expected
-    is_late: bool = False  # no round waits for it, and it joins the next one after its arrival
+    deadline: float = math.inf  # until which its round waits for it; set when that round has its quorum
+
+    @property
+    def is_late(self) -> bool:
+        return self.deadline == LATE
 
 
 @dataclass
@@ -320,10 +325,11 @@ class Members(dict[int, Member]):
         return [member for member in self.values() if member.connection in LINKED]
 
     def deadlines(self) -> list[float]:
-        """Return the times at which a learner becomes idle or times out."""
+        """Return the times at which a request expires, or a learner becomes idle or times out."""
         deadlines = []
         timeout = self._config.link_timeout_seconds
         for member in self.values():
+            deadlines += [request.deadline for request in member.requests.values()]
             if (idle_at := member.idle_at()) is not None and member.connection in LINKED:
                 deadlines.append(idle_at)
             if member.connection is Connection.ABSENT:

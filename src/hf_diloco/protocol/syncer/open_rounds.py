@@ -1,5 +1,8 @@
 """Track merge rounds in progress, from requesting updates to closing the round.
 
+A round waits for each of its requests until that request's deadline, which is set when the round has its quorum. The
+final rounds have no deadlines.
+
 An update that no round waits for is *late*. It joins the round that is collecting its fragment when it arrives. If
 there is none, it begins the fragment's next round, which asks the other learners only when the fragment is due.
 """
@@ -28,9 +31,9 @@ from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
+from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, accepts_late_updates, relative_size
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
-from hf_diloco.protocol.syncer.members import Member, Members, Request
+from hf_diloco.protocol.syncer.members import LATE, Member, Members, Request
 from hf_diloco.protocol.syncer.requests import Requests
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
@@ -91,13 +94,11 @@ class OpenRound:
     answered: dict[int, Request] = field(default_factory=dict)  # by learner; the others are in `Member.requests`
     updates: dict[int, Update] = field(default_factory=dict)  # the accepted ones, by learner
     quorum_at: float | None = None
-    grace_seconds: float = 0.0
     closed_at: float | None = None
-    max_step_seconds: float = math.inf  # an early round does not wait for learners with longer steps
 
     @property
     def num_late(self) -> int:
-        """The number of updates that answer an earlier request."""
+        """The number of updates that the round did not wait for."""
         return sum(request.is_late for request in self.answered.values())
 
     @property
@@ -196,20 +197,11 @@ class OpenRounds:
             if fragment_index in opened:
                 continue
             is_early = not final and due.is_extra(current[fragment_index].outer_step, outer_step)
-            # A learner needs one step to answer a request, and another to apply the merge.
-            max_steps = max(due.interval / 2, _TOLERATED_SLOWDOWN) if is_early else math.inf
-            round = replace(
-                self._queues.get(fragment_index, [OpenRound(NO_ROUND, fragment_index)])[0],
-                is_open=True,
-                outer_step=max(outer_step, current[fragment_index].outer_step + 1),
-                opened_at=now,
-                final=final,
-                max_step_seconds=max_steps * self._members.pace_seconds,
-            )
-            if is_early and self._excludes_a_learner(round, awaited):
+            if is_early and self._excludes_a_learner(fragment_index, awaited):
                 continue
             if not self._are_links_free(awaited, num_new, now):
                 return
+            round = self._queues.get(fragment_index, [OpenRound(NO_ROUND, fragment_index)])[0]
             num_ready = sum(self._can_ask(member, fragment_index) for member in awaited)
             if final and not round.updates and not present and not self._members.may_return(now):
                 del due[fragment_index]  # no remaining learner can have anything to merge
@@ -217,7 +209,10 @@ class OpenRounds:
                 del due[fragment_index]
                 if self._queues.pop(fragment_index, None) is None:
                     round.id = self._new_id()
-                self._queues[fragment_index] = [round]
+                outer_step = max(outer_step, current[fragment_index].outer_step + 1)
+                self._queues[fragment_index] = [
+                    replace(round, is_open=True, outer_step=outer_step, opened_at=now, final=final)
+                ]
                 num_new += 1
 
     def round_final(self, index: int, now: float) -> MergeRound:
@@ -239,21 +234,21 @@ class OpenRounds:
             return False
         return not any(member.learner_id in round.answered for round in self._queues.get(fragment_index, ()))
 
-    def _is_straggler(self, round: OpenRound, member: Member) -> bool:
-        """Return whether a learner's steps are too long for the frequent early merges, and its turn has not come."""
-        merged = member.fragments[round.fragment_index].merged_version
-        num_unmerged_steps = round.outer_step - (merged.outer_step if merged else 0)
-        return member.step_seconds > round.max_step_seconds and num_unmerged_steps < self._config.sync_every
+    def _keeps_pace(self, member: Member) -> bool:
+        """Return whether a learner's steps are short enough for the frequent early merges to wait for it."""
+        if self._due.interval >= self._config.sync_every or member.to_merge or not accepts_late_updates(self._config):
+            return True
+        # A learner needs one step to answer a request, and another to apply the merge.
+        return member.step_seconds <= max(self._due.interval / 2, _TOLERATED_SLOWDOWN) * self._members.pace_seconds
 
-    def _excludes_a_learner(self, round: OpenRound, awaited: Sequence[Member]) -> bool:
+    def _excludes_a_learner(self, fragment_index: int, awaited: Sequence[Member]) -> bool:
         """Return whether a round would open while a learner still waits for the previous merge, and none is leaving.
 
         A learner near the syncer would otherwise merge alone in between, which is noisier than a joint merge.
         """
         if any(member.to_merge for member in awaited):
             return False
-        waiting = (member for member in awaited if member.fragments[round.fragment_index].awaits_merge)
-        return any(not self._is_straggler(round, member) for member in waiting)
+        return any(member.fragments[fragment_index].awaits_merge and self._keeps_pace(member) for member in awaited)
 
     def _ask(self, awaited: Sequence[Member], now: float) -> list[Send]:
         """Request the updates that the collecting rounds lack."""
@@ -271,7 +266,8 @@ class OpenRounds:
             ]
             if members:
                 ask = Ask(round=round.id, fragment_index=index, version=self._current[index])
-                actions += self._requests.send(members, ask, now)
+                deadlines = [math.inf if round.final or self._keeps_pace(member) else LATE for member in members]
+                actions += self._requests.send(members, deadlines, ask, now)
         return actions
 
     def _ask_ahead(self, member: Member, outer_step: int, now: float) -> list[Send]:
@@ -288,7 +284,7 @@ class OpenRounds:
         if index is None:
             return []
         ask = Ask(round=self._new_id(), fragment_index=index, version=self._current[index])
-        return self._requests.send([member], ask, now, is_late=True)
+        return self._requests.send([member], [LATE], ask, now)
 
     def add(self, member: Member, update: Update, request: Request, now: float, *, stale_anchor: bool) -> AcceptUpdate:
         """Add an update to the last round in its fragment's queue, or to a new one if that is closed."""
@@ -337,48 +333,48 @@ class OpenRounds:
         return [Send(recipients, closed)] if recipients else []
 
     def _close_complete(self, now: float) -> list[Send | MergeRound | DiscardRound]:
-        """Close the rounds in which all learners have answered or the grace window has expired."""
         actions: list[Send | MergeRound | DiscardRound] = []
         quorum = self._members.quorum()
         for round in self.opened.values():
-            if not round.collecting:
-                continue
-            waiting = [self._members[who] for who in self._expected(round, quorum, now) if who not in round.answered]
-            if not waiting or now >= self._deadline(round, waiting, quorum, now):
+            if round.collecting and self._is_complete(round, quorum, now):
                 actions += self._close(round, quorum, now)
         return actions
 
-    def _expected(self, round: OpenRound, quorum: int, now: float) -> set[int]:
-        """Return the learners that this round waits for."""
-        present = [member for member in self._members.present if member.can_help]
+    def _is_complete(self, round: OpenRound, quorum: int, now: float) -> bool:
+        """Return whether every learner that a round waits for has answered or missed its deadline."""
         index = round.fragment_index
-        if round.final:
-            return {one.learner_id for one in present if not one.has_delivered(index)} | self._members.may_return(now)
-        if 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
-            awaited = [one for one in present if self._traffic.is_awaited(one) or index in one.requests]
-            return {one.learner_id for one in awaited if one.may_be_asked(index)} | self._members.may_return(now)
-        asked = [one for one in present if round.has_asked(one)]
+        present = [member for member in self._members.present if member.can_help]
+        if round.final or 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
+            needed = {one.learner_id for one in present if self._may_contribute(one, round)}
+            return needed | self._members.may_return(now) <= round.answered.keys()
+        asked = [member for member in present if round.has_asked(member)]
         # A learner that is being shut down may have less time left than the others need for one step.
         leaving = [one for one in asked if one.connection is Connection.LEAVING]
-        urgent = {one.learner_id for one in leaving if one.to_merge or one.learner_id in round.updates}
-        return urgent or {one.learner_id for one in asked if not (round.updates and self._is_straggler(round, one))}
+        urgent = [one for one in leaving if one.to_merge or one.learner_id in round.updates]
+        waiting = [member for member in urgent or asked if member.learner_id not in round.answered]
+        if len(round.updates) > round.num_late:
+            self._set_deadlines(round, waiting, now)
+        return all(now >= member.requests[index].deadline for member in waiting)
 
-    def _deadline(self, round: OpenRound, waiting: Sequence[Member], quorum: int, now: float) -> float:
-        """Return when the grace window ends. It opens with the quorum, and lasts while queued updates keep arriving."""
-        if round.final or (round.quorum_at is None and len(round.updates) < max(quorum, round.num_late + 1)):
-            return math.inf
-        step_seconds = self._members.pace_seconds
-        interval_seconds = self._traffic.plan.interval * step_seconds
+    def _may_contribute(self, member: Member, round: OpenRound) -> bool:
+        index = round.fragment_index
+        if round.final:
+            return not member.has_delivered(index)
+        return member.may_be_asked(index) and (self._traffic.is_awaited(member) or index in member.requests)
+
+    def _set_deadlines(self, round: OpenRound, waiting: Sequence[Member], now: float) -> None:
+        """Give each learner the time for one answer, from the quorum or from its answer to an earlier request."""
         if round.quorum_at is None:
             round.quorum_at = now
-            slowest = max(member.answer_seconds for member in waiting)
-            round.grace_seconds = self._pace.grace_seconds(step_seconds, slowest, interval_seconds)
-            self._pace.quorum_seconds.add(now - round.opened_at)
-        if now >= round.quorum_at + round.grace_seconds:
-            next_update_at = max(member.answered_at + member.answer_seconds for member in waiting)
-            extended = min(next_update_at - round.quorum_at, self._pace.max_grace_seconds(interval_seconds))
-            round.grace_seconds = max(round.grace_seconds, extended)
-        return round.quorum_at + round.grace_seconds
+        step_seconds = self._members.pace_seconds
+        interval_seconds = self._traffic.plan.interval * step_seconds
+        for member in waiting:
+            request = member.requests[round.fragment_index]
+            if request.is_late or now < request.deadline < math.inf:
+                continue
+            answer_seconds = max(member.answered_at - round.quorum_at, 0.0) + member.answer_seconds
+            deadline = round.quorum_at + self._pace.grace_seconds(step_seconds, answer_seconds, interval_seconds)
+            member.requests[round.fragment_index] = request._replace(deadline=deadline)
 
     def _close(self, round: OpenRound, quorum: int, now: float) -> list[Send | MergeRound | DiscardRound]:
         asked = [member for member in self._members.values() if round.has_asked(member)]
@@ -389,9 +385,8 @@ class OpenRounds:
             self._pop(round.fragment_index)
             answered = [member for member in asked if member.learner_id in round.answered]
             return [*actions, *self._announce_close(round, answered), DiscardRound(round.id)]
-        if round.quorum_at is None:
-            self._pace.quorum_seconds.add(now - round.opened_at)
         merge = self._merge(round, len(round.answered) + len(pending), now)
+        self._pace.quorum_seconds.add(merge.quorum_seconds)
         return [*actions, replace(merge, shares=self._shares.of_merge(round.updates), formats=self._formats(round))]
 
     def _merge(self, round: OpenRound, num_asked: int, now: float) -> MergeRound:
@@ -430,11 +425,3 @@ class OpenRounds:
 
     def merging(self) -> set[int]:
         return {fragment_index for fragment_index, round in self.opened.items() if not round.collecting}
-
-    def deadlines(self) -> list[float]:
-        """Return the times at which grace windows expire."""
-        return [
-            round.quorum_at + round.grace_seconds
-            for round in self.opened.values()
-            if round.collecting and round.quorum_at is not None
-        ]

@@ -11,7 +11,7 @@ from hf_diloco.protocol.messages import NO_ROUND, Ask, Message, Send, SendProbes
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.link_policy import MAX_STRETCH, accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import Activity
-from hf_diloco.protocol.syncer.members import Member, Request
+from hf_diloco.protocol.syncer.members import LATE, Member, Request
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.traffic import Traffic
 
@@ -27,12 +27,12 @@ class Requests:
         self._config = config
         self._traffic = traffic
 
-    def send(self, members: Iterable[Member], ask: Ask, now: float, *, is_late: bool = False) -> list[Send]:
+    def send(self, members: Iterable[Member], deadlines: Iterable[float], ask: Ask, now: float) -> list[Send]:
         """Record a request to each of ``members``, and return it with their formats and intervals filled in."""
         recipients: dict[tuple[str, int], list[int]] = {}
         num_tokens = self._shares.num_tokens[ask.fragment_index]
-        for member in members:
-            request = Request(ask.round, now, member.steps, num_tokens, self._traffic.upload_seconds(member), is_late)
+        for member, deadline in zip(members, deadlines, strict=True):
+            request = Request(ask.round, now, member.steps, num_tokens, self._traffic.upload_seconds(member), deadline)
             member.requests[ask.fragment_index] = request
             plan = self._traffic.upload_plan(member)
             wire_format = "" if plan.wire_format == self._config.wire_format else plan.wire_format
@@ -50,10 +50,12 @@ class Requests:
         Otherwise the request is withdrawn, and the learner's next update includes the same steps.
         """
         request = member.requests[fragment_index]
+        if request.is_late:
+            return True
         was_read = member.steps >= request.steps + ANSWER_STEPS + member.apply_lag_steps
         is_measured = member.upload_meter.seconds_per_byte is not None
         if accepts_late_updates(self._config) and is_measured and (was_read or request.upload_seconds):
-            member.requests[fragment_index] = request._replace(is_late=True)
+            member.requests[fragment_index] = request._replace(deadline=LATE)
             return True
         del member.requests[fragment_index]
         return False

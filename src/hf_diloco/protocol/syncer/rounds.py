@@ -566,7 +566,7 @@ class Rounds:
             self._actions.append(Send(tuple(learner_ids), message))
 
     def _next_deadline(self, now: float) -> float | None:
-        deadlines = self.open_rounds.deadlines() + self._ending.deadlines() + self.members.deadlines()
+        deadlines = self._ending.deadlines() + self.members.deadlines()
         if not self.started:
             deadlines.append(self._starts_at)
         return min((deadline for deadline in deadlines if now < deadline < math.inf), default=None)
