@@ -157,6 +157,11 @@ class Member:
         return not (self.is_too_slow or self.is_too_late or self.is_unsteady)
 
     @property
+    def takes_work(self) -> bool:
+        """Whether the learner would train what the others leave undone."""
+        return self.can_help and self.activity is not Activity.FINISHED_EARLY
+
+    @property
     def answer_seconds(self) -> float:
         """How long the learner may take to answer a request: one step, and the time in transit."""
         upload_seconds = max((request.upload_seconds for request in self.requests.values()), default=0.0)
@@ -250,7 +255,7 @@ class Members(dict[int, Member]):
     def refresh(self, now: float) -> None:
         """Recompute the lists and ``pace_setter``, which are cached because a run may have hundreds of learners."""
         self.present = [member for member in self.values() if member.present(now)]
-        helping = [one for one in self.present if one.can_help and one.activity is not Activity.FINISHED_EARLY]
+        helping = [member for member in self.present if member.takes_work]
         if len(helping) < self._config.min_quorum:
             helping = self.present
         self.pace_candidates = [one for one in helping if one.activity not in OUT_OF_WORK] or helping

@@ -130,4 +130,4 @@ def _takes_work(member: Member, now: float) -> bool:
     """Return whether a learner has a known speed and link, and trains whatever is left, if only after an evaluation."""
     is_known = member.tokens > 0 and not member.upload_meter.is_probing
     is_alive = member.present(now) or now < member.alive_at + IDLE_SECONDS
-    return is_known and is_alive and member.can_help and member.activity is not Activity.FINISHED_EARLY
+    return is_known and is_alive and member.takes_work

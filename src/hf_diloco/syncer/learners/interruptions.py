@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hf_diloco.protocol.syncer.ending import MERGING
-from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 
@@ -61,9 +60,8 @@ class Interruptions:
         """Return whether the other learners are too few to complete the run."""
         members = self._rounds.members
         nearby = [*members.present, *(members[learner_id] for learner_id in members.may_return(now))]
-        others = [one for one in nearby if one is not member and one.activity is not Activity.FINISHED_EARLY]
-        num_helping = sum(other.can_help for other in others)
-        return self._rounds.phase in MERGING and num_helping < self._rounds.config.min_quorum
+        num_others = sum(other.takes_work for other in nearby if other is not member)
+        return self._rounds.phase in MERGING and num_others < self._rounds.config.min_quorum
 
 
 def _max_seconds(member: Member) -> float:
