@@ -148,8 +148,17 @@ def test_stop_warns_until_training_has_repaired_an_average(caplog):
     for until, warns in (320, True), (345, False):
         run.run(until=until)
         caplog.clear()
-        run.syncer._rivals.warn_if_unrepaired()
+        run.syncer._rivals.warn_if_unrepaired(run.syncer._directory)
         assert ("recent average" in caplog.text) == warns
+
+
+def test_warning_of_an_average_names_the_last_checkpoint_before_it(caplog):
+    run = after_long_absence()
+    step_before = run.state.versions[0].outer_step
+    run.syncer.checkpointer.write_complete({})
+    run.run(until=240)
+    run.syncer.save()
+    assert caplog.text.rstrip().endswith(f"--checkpoint {step_before}")
 
 
 @pytest.mark.parametrize(

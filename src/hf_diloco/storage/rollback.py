@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -113,9 +114,9 @@ def release_fallback(directory: RunDirectory, latest: Path) -> None:
         shutil.rmtree(directory.fallback.rename(hidden))
 
 
-def fallback_step(directory: RunDirectory) -> int | None:
+def fallback_step(directory: RunDirectory, max_step: float = math.inf) -> int | None:
     """Return the step of the newest checkpoint that contains all fragments, ignoring the initial checkpoint."""
-    paths = all_checkpoints(directory)
+    paths = {step: path for step, path in all_checkpoints(directory).items() if step <= max_step}
     return next((step for step in sorted(paths, reverse=True) if step and _has_all_fragments(paths[step])), None)
 
 

@@ -108,6 +108,7 @@ class RunCoordinator:
         self.evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
+        self._directory = run_directory
         self._lost_until = 0  # step of the last merge that could not be restored
         journal = journal or Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
@@ -595,12 +596,12 @@ class RunCoordinator:
             self.progress.end(self.checkpointer.latest_step())
             self.progress.tell_latecomers()
             self.data.warn_if_unread()
-        self._rivals.warn_if_unrepaired()
         self.overlap.measure()
         tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}
         if warning := self.initial_model.average_buffers(tokens):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
+        self._rivals.warn_if_unrepaired(self._directory)  # after old checkpoints are deleted
         self.saved = True
 
     def _wait(self, is_done: Callable[[], bool]) -> None:

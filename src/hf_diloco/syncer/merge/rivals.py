@@ -3,11 +3,13 @@
 The run keeps the model that reached the syncer first, and resets the other learner, whose steps then count as lost. A
 model with several times the tokens replaces the global one instead. All fragments of a model share one decision.
 
-A stop cannot be foreseen. If it comes before training has repaired an earlier average, the user is warned.
+A stop cannot be foreseen. If it comes before training has repaired an earlier average, the user is warned, and told
+how to export a checkpoint from before it.
 """
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
@@ -18,6 +20,8 @@ from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
 from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.storage.rollback import fallback_step
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 
@@ -46,6 +50,7 @@ class Rivals:
         self._returns: dict[int, _Return] = {}  # the latest of each learner
         self._replacing: set[str] = set()  # ids of updates
         self._repaired_at = 0  # the outer step from which all averages so far are as good as one model
+        self._sound_step = 0  # no checkpoint up to this step holds an average that is not repaired
 
     def verdict(self, learner_id: int, update: Update) -> Verdict | None:
         """Return why a valid update must not be merged, if there is a reason."""
@@ -73,6 +78,8 @@ class Rivals:
         num_merged_steps = rounds.current[update.fragment_index].outer_step - diverged_at
         num_steps_apart = min(update.steps, max([num_merged_steps, *(other.steps for other in others)]))
         if not is_too_far_apart(diverged_at, num_steps_apart, self._num_steps_left):
+            if rounds.outer_step >= self._repaired_at:
+                self._sound_step = min(version.outer_step for version in rounds.current)
             repaired_at = rounds.outer_step + num_repair_steps(diverged_at, num_steps_apart)
             self._repaired_at = max(self._repaired_at, repaired_at)
             return _Return(update, newest_step, "averaged")
@@ -96,13 +103,20 @@ class Rivals:
             return 0
         return self._run_spec.last_step - rounds.outer_step
 
-    def warn_if_unrepaired(self) -> None:
-        """Warn if the model that is being saved is a recent average of models that were long apart."""
-        if (num_steps := self._repaired_at - self._rounds.outer_step) > 0:
-            self._tape.warn(
-                "The saved model is a recent average of models that trained apart for long, and may be worse than "
-                f"each of them. Evaluate it before you use it, or continue the run for about {num_steps:,} steps."
-            )
+    def warn_if_unrepaired(self, directory: RunDirectory) -> None:
+        """Warn if the model that was just saved is a recent average of models that were long apart."""
+        num_steps = self._repaired_at - self._rounds.outer_step
+        if num_steps <= 0:
+            return
+        text = (
+            "The saved model is a recent average of models that trained apart for long, and may be worse than "
+            f"each of them. Evaluate it before you use it, or continue the run for about {num_steps:,} steps."
+        )
+        if step := fallback_step(directory, self._sound_step):
+            path = directory.path.resolve()
+            command = shlex.join(["hf-diloco", "export", str(path), f"{path}-step-{step}", "--checkpoint", str(step)])
+            text += f" To export the newest checkpoint from before the average: {command}"
+        self._tape.warn(text)
 
     def adjusted(self, merge: MergeRound) -> MergeRound:
         """Return a merge with other shares if it is to replace the global parameters, or would set them back."""
