@@ -180,6 +180,15 @@ def test_progress_during_an_absence_is_not_applied_twice(absences):
     assert sum(one["steps"] for merge in merges for one in merge["participants"]) == 300
 
 
+def test_steps_after_a_reset_are_merged_although_only_the_final_round_is_left():
+    models = [Walker(), Walker()]
+    run, merges = start(models, total_steps=22, **PLAIN)
+    run.at(12, lambda: models[1].value.fill_(torch.nan))
+    run.run()
+    assert [verdict.action for _, verdict in run.verdicts] == ["reset", "reject"]
+    assert [(one["learner_id"], one["at_step"]) for one in merges[-1]["participants"]] == [(1, 22)]
+
+
 def test_slow_link_is_not_mistaken_for_an_absence():
     run, merges = start([Walker(), Walker()], [Speed(link_seconds=12)] * 2, total_steps=400)
     run.run()

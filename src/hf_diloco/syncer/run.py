@@ -396,6 +396,8 @@ class RunCoordinator:
             update, verdict = self._updates.classify(arrived, self._rivals.verdict)
             if verdict is not None:
                 self.data.rejected(arrived.learner_id)
+                if not verdict.resets and self._updates.detector.is_on_probation(arrived.learner_id):
+                    self.rounds.repeat_final_round(update.fragment_index)  # no later update would include these steps
             self._handle(arrived.learner_id, update)
         finally:
             self._updates.drop()

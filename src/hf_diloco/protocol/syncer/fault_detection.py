@@ -291,6 +291,11 @@ class FaultDetector:
         self._records.pop(learner_id, None)
         self._healthy.discard(learner_id)
 
+    def is_on_probation(self, learner_id: int) -> bool:
+        """Return whether a learner was reset, and is only rejected until one of its updates has proved normal."""
+        record = self._records[learner_id]
+        return record.reset_at is not None and not record.num_normal and not record.losses.trial
+
     def classify(
         self, learner_id: int, update: Update, norm: float, *, loss: float | None, problem: str | None = None
     ) -> Verdict | None:

@@ -103,6 +103,7 @@ class Rounds:
         self._downloads = Downloads(config, self.members, self._flow, self.traffic, self.current, self._previous)
         # The fragments that no merge changes any more.
         self._final = set(range(config.num_fragments) if recovered and recovered.ended else ())
+        self._repeated: set[int] = set()  # see `repeat_final_round`
         self._due = DueFragments(config)
         self.open_rounds = OpenRounds(
             config,
@@ -194,6 +195,13 @@ class Rounds:
         if member is None or member.connection is Connection.LEFT or not (member.connection in LINKED or is_permanent):
             return None
         return ms.Goodbye(reason=f"evicted: {reason}", for_good=is_permanent, is_eviction=True)
+
+    def repeat_final_round(self, fragment_index: int) -> None:
+        """If a fragment's final round is collecting updates, follow it with another. This works only once."""
+        round = self.open_rounds.opened.get(fragment_index)
+        if round is not None and round.final and round.collecting and fragment_index not in self._repeated:
+            self._repeated.add(fragment_index)
+            self._due[fragment_index] = round.outer_step
 
     def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
         """Record that a learner connected to or disconnected from the shard that owns these fragments."""
