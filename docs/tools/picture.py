@@ -1,62 +1,60 @@
-"""Make the README's picture, docs/run.png and docs/run-dark.png: `python docs/tools/picture.py runs/picture`.
+"""Draw the README's picture, docs/job.svg: `python docs/tools/picture.py`. Needs matplotlib.
 
-The script runs a chaos test in that directory, unless one is already there, and takes a screenshot of the timeline in
-its report. It needs Chromium, the Inter font, and root or unprivileged user namespaces. Run it on idle cores, because
-restarts take much longer on busy ones.
+It shows when each machine starts, trains and finishes in the layouts of benchmarks/network/whole_job_virtual.py.
 """
 
-import argparse
-import os
-import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
+import matplotlib.pyplot as plt
+
 DOCS = Path(__file__).parents[1]
-CLI = [sys.executable, "-m", "hf_diloco.cli.main"]
-# This seed schedules each of the four faults once, and leaves time to recover between them.
-CHAOS = "--kinds kill:learner,kill:syncer,kill:everything,cut --seed 15391 --minutes 5 --every-seconds 70 --no-compare"
-WIDTH, HEIGHT = 1000, 700  # of the timeline and its margin, in CSS pixels
-# Plotly measures its labels in an <svg> element of the body, which must not be hidden.
-ONLY_TIMELINE = """<style>
-body { max-width: none; padding: 0 12px; background: var(--paper); overflow: hidden; }
-body > :not(svg), body > section > p { display: none !important; }
-body > section:first-of-type { display: block !important; border: 0; padding: 0; }
-</style></head>"""
-COLOR_SCHEMES = {"run.png": 1, "run-dark.png": 0}  # values of Chromium's preferredColorScheme
+sys.path.insert(0, str(DOCS.parent / "benchmarks" / "network"))
+
+from whole_job_layouts import LAYOUTS, Outcome, Stay  # noqa: E402
+from whole_job_virtual import simulate  # noqa: E402
+
+NUM_STEPS = 2400
+UPLOAD_STEPS = 260
+LABELS = {"cloud": "Two machines", "four": "Four machines,\none is preempted"}
+TRAINING_COLOR, WAITING_COLOR = "#14b8a6", "#fbbf24"
+TEXT_COLOR = "#768390"  # readable on light and dark pages
 
 
-def take_screenshot(page: Path, target: Path, color_scheme: int) -> None:
-    """Render a local page with Chromium, which is given no access to the network."""
-    options = [
-        "--headless",
-        "--disable-background-networking",
-        "--host-resolver-rules=MAP * ~NOTFOUND",
-        f"--user-data-dir={page.with_name('profile')}",
-        f"--blink-settings=preferredColorScheme={color_scheme}",
-        f"--window-size={WIDTH},{HEIGHT}",
-        "--force-device-scale-factor=2",
-        "--virtual-time-budget=10000",
-        f"--screenshot={target}",
-    ]
-    if os.geteuid() == 0:
-        options.append("--no-sandbox")  # Chromium does not start as root without it
-    subprocess.run(["chromium", *options, page.as_uri()], check=True, capture_output=True)
+def draw_job(axis: plt.Axes, label: str, stays: list[Stay], written_at: float) -> None:
+    """Draw one bar for each machine, and mark when the model is written."""
+    for stay in stays:
+        row, life = stay.learner_id, stay.returned_at - stay.called_at
+        axis.barh(row, life, left=stay.called_at, color=WAITING_COLOR, label="starting or finishing")
+        training = stay.last_step_at - stay.first_step_at
+        axis.barh(row, training, left=stay.first_step_at, color=TRAINING_COLOR, label="training")
+    last_row = max(stay.learner_id for stay in stays)
+    axis.axvline(written_at, color=TEXT_COLOR, label="the model is saved")
+    axis.text(written_at + 30, last_row / 2, f"{written_at:,.0f}", va="center")
+    axis.set_ylabel(label, rotation=0, ha="right", va="center")
+    axis.set(yticks=[], ylim=(last_row + 0.5, -0.5))
+    axis.spines[:].set_visible(False)
 
 
 def main() -> None:
-    """Run the chaos test if necessary, and write both pictures."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("run_dir", type=Path)
-    run_dir = parser.parse_args().run_dir
-    if not (run_dir / "report.json").exists():
-        subprocess.run([*CLI, "chaos", "--run-dir", run_dir, *CHAOS.split()], check=True)
-    with tempfile.TemporaryDirectory() as directory:
-        page = Path(directory, "report.html")
-        subprocess.run([*CLI, "report", run_dir / "storm", "--out", page], check=True, stdout=subprocess.DEVNULL)
-        page.write_text(page.read_text(encoding="utf-8").replace("</head>", ONLY_TIMELINE, 1), encoding="utf-8")
-        for name, color_scheme in COLOR_SCHEMES.items():
-            take_screenshot(page, DOCS / name, color_scheme)
+    """Simulate the jobs, and write the picture."""
+    outcomes: dict[str, Outcome] = {}
+    for name, label in LABELS.items():
+        outcomes[label], _ = simulate(LAYOUTS[name]._replace(num_steps=NUM_STEPS), UPLOAD_STEPS)
+    plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "job"})
+    plt.rcParams.update(dict.fromkeys(["text.color", "axes.labelcolor", "xtick.color"], TEXT_COLOR))
+    heights = [1, *(len(LAYOUTS[name].starts) for name in LABELS)]
+    figure, axes = plt.subplots(
+        len(heights), sharex=True, height_ratios=heights, figsize=(8, 2.8), layout="constrained"
+    )
+    draw_job(axes[0], "One machine", [Stay(0, NUM_STEPS, 0, 0, NUM_STEPS, NUM_STEPS)], NUM_STEPS)
+    for axis, (label, outcome) in zip(axes[1:], outcomes.items(), strict=True):
+        draw_job(axis, label, outcome.stays, outcome.written_at)
+    for axis in axes[:-1]:
+        axis.tick_params(bottom=False)
+    axes[-1].set(xlabel="Simulated time, in steps of one machine", xlim=(0, 1.08 * NUM_STEPS))
+    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
+    figure.savefig(DOCS / "job.svg", transparent=True, metadata={"Date": None, "Creator": None})
 
 
 if __name__ == "__main__":
