@@ -19,6 +19,7 @@ class ScriptedLearner:
     join_error = None
     uploads = True
     total_tokens = None
+    has_explicit_steps = False
     schedule = Schedule()
     has_peers = False
     has_failed = False

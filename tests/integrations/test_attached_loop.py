@@ -277,6 +277,13 @@ def test_manual_accumulation_requires_explicit_run_length(run, accelerator, caps
     assert_rejected(capsys, lambda: accumulate_by_hand(script), "accumulates gradients by hand")
 
 
+def test_manual_accumulation_accepts_the_steps_of_its_scheduler_from_the_syncer(run, accelerator, capsys):
+    run = run(total_steps=6)
+    accumulate_by_hand(script := Script(accelerator(run), functools.partial(linear, num_steps=6)))
+    assert "The run has 6 steps." in capsys.readouterr().err
+    assert_holds_global(run, script.model)
+
+
 def test_manual_accumulation_preserves_lr_schedule(run, accelerator):
     make_scheduler = functools.partial(linear, num_steps=6)
     accumulate_by_hand(plain := Script(accelerator(), make_scheduler))

@@ -86,6 +86,11 @@ class Rank(ABC):
         return self.clock.total_steps
 
     @property
+    def has_explicit_steps(self) -> bool:
+        """Whether the user has set the length of the run in steps."""
+        return self._welcome is not None and self._welcome.has_explicit_steps
+
+    @property
     def total_tokens(self) -> int | None:
         """The length of the run, if it is set in tokens."""
         return self._welcome.total_tokens if self._welcome else None

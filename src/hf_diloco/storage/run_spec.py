@@ -159,6 +159,7 @@ class RunSpec:
             outer_step=outer_step,
             total_steps=UNLIMITED if config.total_tokens or (plan and plan.spec.num_epochs) else config.total_steps,
             total_tokens=config.total_tokens,
+            has_explicit_steps=not (self.hello.steps_from_epochs or config.total_tokens),
             on_arrival=config.on_arrival,
             wire_format=config.wire_format,
             expected_learners=config.expected_learners,

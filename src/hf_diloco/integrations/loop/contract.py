@@ -46,7 +46,8 @@ class Contract:
         own_steps = setup.length.total_steps if member.is_by_epochs or member.learner.total_tokens else None
         self.planned_updates = own_steps or member.learner.total_steps or 1
         self.planned_passes = math.ceil(self.planned_updates / self._per_epoch)
-        self.is_inferred = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
+        matches_scheduler = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
+        self.is_inferred = matches_scheduler and not member.learner.has_explicit_steps
         self.starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step
         # A learner that rejoins takes the run's position, whatever it has restored. So does a run by steps.
         is_first = member.learner.global_step == (loaded or {}).get("global_step", 0)
