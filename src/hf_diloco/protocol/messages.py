@@ -398,7 +398,7 @@ class Welcome(Stamped):
     legacy_decay: bool = False  # The learner scales the decay of the same optimizers as release 0.5.
     total_tokens: int | None = None  # If this is set, `Schedule.progress` ends training instead of `total_steps`.
     probe_bytes: int = 0  # The learner should send probes of this size.
-    has_explicit_steps: bool = False  # The user has set `total_steps`, so it was not derived from a script.
+    has_explicit_steps: bool = False  # `total_steps` was given, instead of inferred from epochs or a scheduler.
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -293,7 +293,9 @@ class AttachedTraining:
 
     def _announce(self, length: Length) -> None:
         member = self.session.member
-        what = f"{length.num_epochs:g} epochs" if member.is_by_epochs else f"{self.contract.planned_updates} steps"
+        what = f"{self.contract.planned_updates} steps"
+        if member.is_by_epochs:
+            what = "1 epoch" if length.num_epochs == 1 else f"{length.num_epochs:g} epochs"
         if member.learner.total_tokens:
             what = f"{member.learner.total_tokens:,} tokens"
         elif self.contract.is_inferred:
