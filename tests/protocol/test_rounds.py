@@ -384,6 +384,15 @@ def test_overwrite_mode_rejects_outdated_updates():
     assert syncer.answer(0, newest, anchor=Version(1, 4)).got(AcceptUpdate)[0].stale_anchor
 
 
+@pytest.mark.parametrize(("on_arrival", "outcome"), [("overwrite", RejectUpdate), ("carry", AcceptUpdate)])
+def test_final_round_does_not_let_an_outdated_update_undo_the_previous_merge(on_arrival, outcome):
+    syncer, round = at_first_round(2, on_arrival=on_arrival, max_grace_seconds=0)
+    syncer.answer(0, round).merge_all().acknowledge(0)
+    syncer.step(0, 4, finished=True).step(1, 4, finished=True)
+    assert syncer.rounds.open_rounds.opened[0].final
+    assert syncer.answer(1, syncer.open_round(0), anchor=FIRST).got(outcome)
+
+
 # Timing and invalid input
 
 

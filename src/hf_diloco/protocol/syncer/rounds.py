@@ -397,10 +397,13 @@ class Rounds:
             self._reject(learner_id, update, "arrived too late: the link is too slow to help")
             return
         stale = update.anchor != self.current[update.fragment_index]
-        if self.config.on_arrival == "overwrite" and stale and update.anchor != self._previous[update.fragment_index]:
-            self._reject(learner_id, update, "is based on outdated parameters")
-            held.full_needed = True
-            return
+        if self.config.on_arrival == "overwrite" and stale:
+            is_too_old = update.anchor != self._previous[update.fragment_index]
+            # It takes back a part of the previous merge, and after a final round no training would make up for that.
+            if is_too_old or self.phase is RunPhase.DRAINING:
+                self._reject(learner_id, update, "is based on outdated parameters")
+                held.full_needed = held.full_needed or is_too_old
+                return
         self._actions.append(self.open_rounds.add(member, update, request, now, stale_anchor=stale))
 
     def _reject(self, learner_id: int, update: ms.Update, reason: str) -> None:
