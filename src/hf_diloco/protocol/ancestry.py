@@ -61,7 +61,8 @@ class Ancestry(NamedTuple):
     def run_key(self, length: float) -> str:
         """Return the key of this history with a length in steps or epochs, or an empty string if the id is unknown."""
         rollback = self.last("rollback")
-        return self.run_id and f"{self.run_id}/{rollback.incarnation if rollback else 0}/{length}"
+        amount = str(length).removesuffix(".0")  # a restart can turn 2 epochs into 2.0
+        return self.run_id and f"{self.run_id}/{rollback.incarnation if rollback else 0}/{amount}"
 
     def is_current(self, run_key: str) -> bool:
         """Return whether a run key is from this run since its last rollback, whatever its length was."""

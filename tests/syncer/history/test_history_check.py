@@ -43,6 +43,11 @@ def test_checkpoint_is_judged_by_the_rollbacks_after_it(run_key, step, expected)
     assert ANCESTRY.relation(run_key, step) is expected
 
 
+def test_run_key_depends_on_the_length_but_not_on_its_type():
+    assert ANCESTRY.run_key(2) == ANCESTRY.run_key(2.0)
+    assert len({ANCESTRY.run_key(length) for length in (2, 2.05, 20, 200.0)}) == 4
+
+
 @pytest.mark.parametrize(
     ("run_key", "version", "reason"),
     [

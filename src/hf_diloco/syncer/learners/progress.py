@@ -149,9 +149,8 @@ class SharedProgress:
         Users edit their script for a rollback, a branch or another length, and each of these changes the run key. If
         the first learner to connect afterwards has kept running, the settings stay.
         """
-        # The key ends with the length, and a restart can turn 2 epochs into 2.0.
-        is_same_stage = run_key.removesuffix(".0") == self._run_spec.training_key.removesuffix(".0")
-        if hello.training is None or is_same_stage:
+        stored_key = self._run_spec.training_key.removesuffix(".0")  # release 0.6 could store 2 epochs as 2.0
+        if hello.training is None or run_key == stored_key:
             return False
         kept = self._run_spec.hello.training if hello.global_step else None
         event = events.Training(learner_id=learner_id, spec=kept or hello.training, run_key=run_key)
