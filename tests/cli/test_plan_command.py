@@ -60,7 +60,7 @@ def test_plan_says_whether_a_second_machine_pays(hf_diloco):
     words = "plan", "1B", "--step-seconds", 3, "--upload-mbps", 20, "--download-mbps", 100, *CORES
     out = hf_diloco(*words, "--job-steps", 600)[1]
     assert re.search("time on one machine +30 min", out)
-    for row in ("time of this run", "syncer beside a learner"):
+    for row in ("time of this run", "syncer beside a learner", "if the others join late"):
         assert 1.5 < float(re.search(rf"{row} .* ([\d.]+) times as fast", out)[1]) < 2
     assert re.search("each lagging learner +4 GB", out)
     assert "--total-steps" not in out

@@ -160,6 +160,8 @@ def _time_rows(needs: Needs, site: Site, job_steps: int) -> Iterator[tuple[str, 
     yield "  with a base upload", compared(seconds + needs.initial_upload_seconds(site, is_bf16=True))
     if needs.config.syncer_shards == 1:
         yield "  syncer beside a learner", compared(job_seconds(needs, site, job_steps, is_syncer_at_home=True))
+        seconds = job_seconds(needs, site, job_steps, is_syncer_at_home=True, others_join_late=True)
+        yield "    if the others join late", compared(seconds)
 
 
 def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: int) -> Iterator[tuple[str, str]]:
