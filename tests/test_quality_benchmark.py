@@ -48,6 +48,10 @@ def test_docs_match_the_recorded_results(quality, script, page):
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
+def test_plot_matches_the_recorded_results(quality):
+    assert quality.PLOT.read_text("utf-8") == quality.plot(quality.Results(quality.RESULTS))
+
+
 def test_changes_of_loss_in_the_readme_are_in_the_tables():
     signs = {"above": "+", "higher": "+", "below": "-", "lower": "-"}
     claims = re.findall(rf"([\d.]+)\s%\s+({'|'.join(signs)})", read("README.md"))
@@ -148,15 +152,15 @@ def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tm
 
     def parabola(setup, lr, seed):
         calls.append((setup.data_parallel, lr, seed))
-        return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 8e-3) ** 2, 0, 0)
+        return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 16e-3) ** 2, 0, 0)
 
     monkeypatch.setattr("quality_results.train", parabola)
     rows, path = quality.select("^size_107k"), tmp_path / "results.jsonl"
     for _ in range(2):
         quality.run_missing(quality.Results(path), rows, [1])
-    search = [(True, 4e-3, 0), (True, 8e-3, 0), (True, 16e-3, 0)]
-    assert calls == [*search, (True, 8e-3, 1), (False, 8e-3, 1)]  # the defaults are not tuned
+    search = [(True, 8e-3, 0), (True, 16e-3, 0), (True, 32e-3, 0)]
+    assert calls == [*search, (True, 16e-3, 1), (False, 16e-3, 1)]  # the defaults are not tuned
     calls.clear()
     quality.Results(path).discard([rows[0].setup])
     quality.run_missing(quality.Results(path), rows, [1])
-    assert calls == [(False, 8e-3, 1)]
+    assert calls == [(False, 16e-3, 1)]

@@ -22,11 +22,13 @@ from pathlib import Path
 import numpy as np
 import torch
 from post_training import METHODS, Dpo
-from quality_results import Results, loss_cells, loss_change, markdown, update_page, with_seeds_of
+from quality_results import PAGE, Results, loss_cells, loss_change, markdown, update_page, with_seeds_of
 from quality_runs import Result, Setup
 from quality_tasks import TASKS
+from size_plot import size_plot
 
 RESULTS = Path(__file__).with_name("quality_results.jsonl")
+PLOT = PAGE.with_name("quality-by-size.svg")
 MIN_PROGRESS = 0.9
 MAX_MARGIN = 1.2  # the progress of DPO
 MAX_FORGETTING = 1.25
@@ -73,27 +75,39 @@ def _recipe(**settings: object) -> Row:
     return Row(f"`{flags}`", Setup("adamw", settings=settings), divisor=2)
 
 
+def _ablation(label: str, **settings: object) -> Row:
+    return Row(label, Setup("size_27k", settings=settings), max_seeds=1)
+
+
+SIZES = {
+    size: Row(f"{size:,} parameters in layers, 20 tokens each", Setup(task), max_change=0.01, max_seeds=num_seeds)
+    for size, task, num_seeds in [(10_000, "size_10k", 3), (27_000, "size_27k", 3), (107_000, "size_107k", 1)]
+}
 TABLES = {
     "post_training": [
         *_at_two_rates(8, sft="SFT", lora="SFT, LoRA of rank 8", dpo="DPO", lora_dpo="DPO, LoRA of rank 8"),
         *_at_two_rates(8, grpo="GRPO", reward="Reward model"),
         *_at_two_rates(2, lora_2_dpo="DPO, LoRA of rank 2", lora_32_dpo="DPO, LoRA of rank 32"),
-        *_at_two_rates(2, grpo="GRPO", bpe_sft="SFT with BPE"),
+        *_at_two_rates(2, bpe_sft="SFT with BPE"),
     ],
     "pretraining": [
         Row("3,000 steps", Setup("tied"), max_change=0.01),
-        Row("3,000 steps, `--merge balanced`", Setup("tied", settings={"merge": "balanced"}), max_seeds=1),
-        Row("3,000 steps, untied embeddings", Setup("untied"), max_change=0.01),
+        Row("3,000 steps, untied embeddings", Setup("untied"), max_change=0.01, max_seeds=1),
         Row("Many learners", Setup("bpe", 16), max_change=0.03),
         Row("Muon", Setup("bpe_muon", 8), max_change=0.03),
         Row("Muon, `--sync-every 6`", Setup("bpe_muon", 8, {"sync_every": 6}), max_seeds=1),
         Row("Eight times the batch", Setup("large_batch"), max_change=0.03, max_seeds=1),
-        Row("16 experts", Setup("experts"), max_change=0.03),
-        Row("Two sites with English, two with code", Setup("sites"), max_change=0.03),
-        Row("Three learners join halfway", Setup("bpe", num_late=3), max_change=0.03),
-        Row("10,000 parameters in layers, 20 tokens each", Setup("size_10k"), max_change=0.01),
-        Row("27,000 parameters in layers, 20 tokens each", Setup("size_27k"), max_change=0.01),
-        Row("107,000 parameters in layers, 20 tokens each", Setup("size_107k"), max_change=0.01, max_seeds=1),
+        Row("16 experts", Setup("experts"), max_change=0.03, max_seeds=1),
+        Row("Two sites with English, two with code", Setup("sites"), max_change=0.03, max_seeds=1),
+        Row("Three learners join halfway", Setup("bpe", num_late=3), max_change=0.03, max_seeds=1),
+        *SIZES.values(),
+    ],
+    "ablation": [
+        _ablation("No boost", outer_boost=0),
+        _ablation("No momentum", outer_momentum=0, merge="rms", outer_boost=1, weight_decay_exponent=0.5),
+        _ablation("Unchanged weight decay", weight_decay_exponent=0),
+        _ablation("`--merge balanced`, the default of release 0.6", merge="balanced"),
+        _ablation("`--merge rda`, which does not orthogonalize", merge="rda"),
     ],
     "recipes": [
         _recipe(preset="paper"),
@@ -155,6 +169,12 @@ def tables(results: Results) -> dict[str, str]:
     return {name: markdown([compare(results, row)[0] for row in rows]) for name, rows in measured.items() if rows}
 
 
+def plot(results: Results) -> str:
+    """Return the change in loss at each measured size as an SVG image."""
+    runs = {size: row.runs(results) for size, row in SIZES.items()}
+    return size_plot({size: [loss_change([run], theirs) for run in ours] for size, (ours, theirs) in runs.items()})
+
+
 def select(pattern: str) -> list[Row]:
     rows = [row for table in TABLES.values() for row in table if re.search(pattern, row.setup.name)]
     if not rows:
@@ -179,10 +199,10 @@ def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the setups whose name matches")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[22, 23, 24])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[31, 32, 33])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
-    parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")
+    parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--report", action="store_true", help="do not train")
     mode.add_argument("--again", action="store_true", help="replace the recorded runs, except for the baselines")
@@ -198,6 +218,7 @@ def main() -> int:
     print(*rendered.values(), sep="\n\n")
     if options.docs:
         update_page(rendered)
+        PLOT.write_text(plot(results), "utf-8")
     missed = [row for row in _measured(results, rows) if not compare(results, row)[1]]
     for row in missed:
         print(f"Missed its target: {row.setup.name} at {1 / row.divisor:g} times the best rate")

@@ -64,19 +64,19 @@ _SHORT = Task(text="torch", num_steps=500, first_lr=2e-3)
 _ENGLISH = Task(num_steps=3000, weight_decay=0.1, num_held_out=4096, first_lr=4e-3)
 _TUNING = Task(num_steps=200, num_held_out=512, first_lr=1e-3)
 _BPE = replace(_ENGLISH, vocab_size=4096, is_tied=True, llama=(2, 32, 96), num_held_out=2048, first_lr=8e-3)
-_SHORT_BPE = replace(_BPE, num_steps=1000)
+_SHORT_BPE = replace(_BPE, num_steps=1000, first_lr=32e-3)
 TASKS = {
     "tied": _BPE,
     "untied": replace(_BPE, is_tied=False),
     "bpe": _SHORT_BPE,
-    "bpe_muon": replace(_SHORT_BPE, muon=True),
+    "bpe_muon": replace(_SHORT_BPE, muon=True, first_lr=16e-3),
     "large_batch": replace(_SHORT_BPE, batch_size=32),
     "experts": replace(_SHORT_BPE, llama=(2, 32, 32), num_experts=16),
     "sites": replace(_SHORT_BPE, other_text="torch"),
     # With four learners, these train on 20 tokens for each parameter outside the embeddings.
     "size_10k": replace(_BPE, llama=(1, 32, 64), num_steps=400),
     "size_27k": replace(_BPE, num_steps=1050),
-    "size_107k": replace(_BPE, llama=(2, 64, 192), num_steps=4170, first_lr=4e-3),
+    "size_107k": replace(_BPE, llama=(2, 64, 192), num_steps=4170),
     "bpe_sft": replace(
         _BPE, post_training="sft", base="tied", text="torch", num_steps=200, weight_decay=0.0, num_held_out=512
     ),

@@ -5,7 +5,7 @@
     python benchmarks/quality/regimes.py --only "^medium" --results new.jsonl    # measure some rows again
 
 The runs use virtual time, like those of quality.py. Each result is appended to a file, so that an interrupted command
-can be resumed. The merge rule was chosen on seed 0, which the default seeds leave out. Needs gcc.
+can be resumed. The merge rule was chosen on other seeds than the default one. Needs gcc.
 """
 
 from __future__ import annotations
@@ -26,28 +26,16 @@ PAGE = Path(__file__).with_name("README.md")
 LEARNING_RATE = 2e-3
 EQUAL = Setup("short", settings={"num_fragments": 4})
 FOUR = replace(EQUAL, step_seconds=(1, 1.03, 1.1, 1.2), jitter=0.05)
-SIXTEEN = replace(FOUR, num_learners=16, step_seconds=FOUR.step_seconds * 4)
 TWO = replace(EQUAL, num_learners=2)
 IMPATIENT = replace(EQUAL, step_seconds=(60, 62, 66, 72), settings=EQUAL.settings | {"max_grace_seconds": 10})
 DATA_PARALLEL = Setup("short", data_parallel=True)
 
-
-def _orthogonal(setup: Setup) -> Setup:
-    return replace(setup, settings=setup.settings | {"merge": "orthogonal"})
-
-
 # Each row of each table has a run, and the run that it is compared with.
 COMPARISONS = {
-    "scales": {
-        f"{setup.num_learners} learners, all times multiplied by {scale}": (replace(setup, time_scale=scale), setup)
-        for setup in (FOUR, SIXTEEN)
-        for scale in (0.1, 30, 120)
-    },
     "late": {
         "Steps of 1 to 1.2 s": (FOUR, DATA_PARALLEL),
-        "Steps of 1 to 1.2 s, `--merge orthogonal`": (_orthogonal(FOUR), DATA_PARALLEL),
+        "The same, with all times multiplied by 120": (replace(FOUR, time_scale=120), DATA_PARALLEL),
         "Steps of 60 to 72 s, `--max-grace-seconds 10`": (IMPATIENT, DATA_PARALLEL),
-        "Steps of 60 to 72 s, `--max-grace-seconds 10 --merge orthogonal`": (_orthogonal(IMPATIENT), DATA_PARALLEL),
         "Messages take 3 steps each way": (replace(EQUAL, link_seconds=3), DATA_PARALLEL),
         "Messages take 12 steps each way": (replace(EQUAL, link_seconds=12), DATA_PARALLEL),
         "Sending the model takes 12 steps": (replace(FOUR, bytes_per_second=20_000), DATA_PARALLEL),
@@ -100,7 +88,7 @@ def run_missing(results: Results, pattern: str, seeds: list[int]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="the setups to run")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[3, 4, 5])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[31])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--report", action="store_true", help="do not train")
     parser.add_argument("--docs", action="store_true", help="update the tables of benchmarks/quality/README.md")
