@@ -454,3 +454,22 @@ def test_zero_step_time_does_not_raise():
     syncer.answer(0, round).merge_all().acknowledge(0)
     syncer.step(0, 9, step_seconds=5e-324)
     assert len(syncer.rounds.open_rounds.opened) <= SyncerConfig.max_open_rounds
+
+
+def test_learner_whose_eviction_is_undone_learns_that_its_update_was_merged():
+    syncer, round = at_first_round(2)
+    held = list(syncer.rounds.current)
+    syncer.answer(0, round).answer(1, round, update_id="merged").merge_all()
+    syncer.lose(1, permanently=True).join(1, held=held, g=4)
+    (publication,) = (sent.message for sent in syncer.got(ms.Publication) if sent.message.fragment_index == 0)
+    assert publication.merged_updates == ((1, "merged"),)
+
+
+def test_learner_that_becomes_too_late_at_the_very_end_is_told_to_discard_its_work():
+    syncer = Syncer(2)
+    syncer.step(1, 2).step(1, 2, finished=True)
+    syncer.rounds.members[1].begin_delivery(syncer.now)
+    syncer.rounds.members[1].is_too_late = True
+    syncer.step(0, 2, finished=True)
+    assert syncer.rounds.open_rounds.opened[0].final
+    assert syncer.recipients(ms.UpdateRefused) == [1]

@@ -174,6 +174,9 @@ class OpenRounds:
         if phase is RunPhase.TRAINING and len(awaited) < len(present):
             for member in present:
                 actions += self._ask_ahead(member, outer_step, now)
+        for member in present:
+            if phase in MERGING and not member.can_help:
+                actions += self._requests.discard_work(member)
         return actions
 
     def _open_due(self, awaited: Sequence[Member], now: float, *, final: bool) -> None:
@@ -273,7 +276,7 @@ class OpenRounds:
     def _ask_ahead(self, member: Member, outer_step: int, now: float) -> list[Send]:
         """Request an update from a learner that the rounds do not wait for, if its link is free."""
         if not member.can_help:
-            return self._requests.set_aside(member, outer_step)
+            return self._requests.probe(member, outer_step)
         if self._traffic.is_awaited(member) or member.upload_meter.is_probing or not self._traffic.is_free(member, now):
             return []
         num_in_rounds = sum(member.learner_id in round.updates for queue in self._queues.values() for round in queue)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import NO_ROUND, Ask, Message, Send, SendProbes, UpdateRefused
+from hf_diloco.protocol.messages import NO_ROUND, Ask, Send, SendProbes, UpdateRefused
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.link_policy import MAX_STRETCH, accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import Activity
@@ -60,19 +60,24 @@ class Requests:
         del member.requests[fragment_index]
         return False
 
-    def set_aside(self, member: Member, outer_step: int) -> list[Send]:
-        """Measure the link of a learner that cannot help again, and have it discard any work that it waits with."""
-        messages: list[Message] = []
+    def probe(self, member: Member, outer_step: int) -> list[Send]:
+        """Measure the link of a learner that cannot help again, if that is due."""
         is_due = outer_step >= member.probed_at + MAX_STRETCH * self._traffic.plan.interval
-        if is_due and member.upload_meter.expect_probes():
-            member.probed_at = outer_step
-            messages.append(SendProbes())
-        if member.to_merge and member.steps > member.discarded_steps:
-            member.discarded_steps = member.steps
-            reason = "this learner's link is too slow to help"
-            messages.append(UpdateRefused(round=NO_ROUND, fragment_index=0, reason=reason, start_over=True))
+        if not (is_due and member.upload_meter.expect_probes()):
+            return []
+        member.probed_at = outer_step
+        return [Send((member.learner_id,), SendProbes())]
+
+    def discard_work(self, member: Member) -> list[Send]:
+        """Have a learner that cannot help discard any work that it waits with."""
+        has_work = bool(member.to_merge) and member.steps > member.discarded_steps
         member.to_merge.clear()
-        return [Send((member.learner_id,), message) for message in messages]
+        if not has_work:
+            return []
+        member.discarded_steps = member.steps
+        reason = "this learner's link is too slow to help"
+        refusal = UpdateRefused(round=NO_ROUND, fragment_index=0, reason=reason, start_over=True)
+        return [Send((member.learner_id,), refusal)]
 
     def choose_ahead(self, member: Member, askable: Collection[int], due: DueFragments, outer_step: int) -> int | None:
         """Choose a fragment whose update, if it is requested now, arrives just before the fragment's next round.

@@ -290,8 +290,13 @@ class Rounds:
 
     def _join(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         member = self.members.get(learner_id)
-        if member is None or member.incarnation != hello.incarnation or member.connection is Connection.LEFT:
+        if member is None or member.incarnation != hello.incarnation:
             member = self._new_member(learner_id, hello.incarnation)
+        elif member.connection is Connection.LEFT:  # its eviction was undone, and it must not send merged steps again
+            previous, member = member, self._new_member(learner_id, hello.incarnation)
+            for held, earlier in zip(member.fragments, previous.fragments, strict=True):
+                held.merged_update = earlier.merged_update
+                held.merged_version = earlier.merged_version
         elif hello.continues_checkpoint:  # it has no fragment yet, but its parameters include the same merges
             previous, member = member, self._new_member(learner_id, hello.incarnation)
             for held, earlier in zip(member.fragments, previous.fragments, strict=True):
