@@ -195,11 +195,10 @@ def test_long_join_downloads_a_compressed_difference(tmp_path):
     assert 0 < share <= 1
 
 
-def test_worth_benchmark_reports_stored_runs(tmp_path):
-    output = run_benchmark("worth.py --links 10,10,260,260 --no-search", tmp_path)
-    num_seeds, loss = figures(output, r"10, 10, 260, 260 \| # \| #")
-    assert num_seeds == 3
-    assert 0 < loss < UNTRAINED_LOSS
+def test_worth_benchmark_runs(tmp_path):
+    output = run_benchmark("worth.py --links 10,10 --task size_10k", tmp_path)
+    (loss,) = figures(output, r"10, 10 \| 1 \| #")
+    assert 0 < loss < math.log(4096)
 
 
 def test_whole_job_benchmark_runs(tmp_path):

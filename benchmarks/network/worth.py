@@ -2,13 +2,14 @@
 
 The learners pre-train the small Llama of the quality benchmark in virtual time. A link is given as the number of steps
 that it needs to upload the model in bf16, and downloads five times as fast. *Worth* is the number of data-parallel
-machines that reach the same held-out loss in as many steps. The best fixed setting is chosen on a seed of its own.
+machines that reach the same held-out loss in as many steps. Equal links are compared with data-parallel training, or
+with `--fixed` with the best fixed setting, which is chosen on a seed of its own.
 
-A run takes about 45 CPU seconds and needs `apt-get install dict-gcide`. Results are stored and never computed twice,
+A run takes about a CPU minute and needs `apt-get install dict-gcide`. Results are stored and never computed twice,
 so delete them after a change of the algorithm.
 
     python benchmarks/network/worth.py
-    python benchmarks/network/worth.py --links 10,10,500 --seeds 1
+    python benchmarks/network/worth.py --links 10,10,500 --seeds 1 2 3
 """
 
 from __future__ import annotations
@@ -31,7 +32,6 @@ from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 sys.path.insert(0, str(Path(__file__).parents[1] / "quality"))
 from quality_tasks import TASKS, Learner, batches
 
-LEARNING_RATE = 4e-3
 NUM_FRAGMENTS = 4
 SEARCH_SEED = 0
 NUM_MACHINES = (1, 2, 3, 4)
@@ -42,22 +42,14 @@ FIXED: dict[int, list[dict[str, Any]]] = {
     260: [{"wire_format": "int2", "sync_every": 40}, {"wire_format": "int4", "sync_every": 72}],
     1000: [{"wire_format": "int2", "sync_every": 148}, {"wire_format": "int4", "sync_every": 272}],
 }
-MIXES = [
-    (10, 10, 60, 60),
-    (10, 10, 260, 260),
-    (10, 10, 1000, 1000),
-    (260, 260, 1000, 1000),
-    (10, 10, 10, 260),
-    (10, 10, 10, 1000),
-    (10, 10, 1000),
-]
+MIXES = [(10, 10, 260, 260), (10, 10, 1000)]
 ROWS = [*((link,) * 4 for link in FIXED), *MIXES]
 
 
 def train_data_parallel(task_name: str, num_machines: int, seed: int) -> dict[str, float]:
     task = TASKS[task_name]
     own = batches(task, seed, range(num_machines), num_machines)
-    learner = Learner(task, own, seed=seed, lr=LEARNING_RATE, muon=task.muon)
+    learner = Learner(task, own, seed=seed, lr=task.first_lr, muon=task.muon)
     learner.train_alone()
     return {"loss": learner.held_out_loss()}
 
@@ -68,7 +60,7 @@ def train(task_name: str, links: Sequence[int], download_factor: float, seed: in
         total_steps=task.num_steps, expected_learners=len(links), num_fragments=NUM_FRAGMENTS, **settings
     )
     learners = [
-        Learner(task, batches(task, seed, [shard], len(links)), seed=seed, lr=LEARNING_RATE, muon=task.muon)
+        Learner(task, batches(task, seed, [shard], len(links)), seed=seed, lr=task.first_lr, muon=task.muon)
         for shard in range(len(links))
     ]
     model_bytes = 2 * sum(weight.numel() for weight in learners[0].weights.values())
@@ -133,20 +125,20 @@ def worth(loss: float, data_parallel: Sequence[float]) -> str:
     return f"{np.exp(np.interp(loss, data_parallel[::-1], np.log(NUM_MACHINES[::-1]))):.1f}"
 
 
-def row(results: Results, links: Sequence[int], seeds: Sequence[int], *, searches: bool = True) -> str:
-    """Compare equal links with their best fixed setting, and a mix with its fastest learners alone."""
+def row(results: Results, links: Sequence[int], seeds: Sequence[int], *, against_fixed: bool = False) -> str:
+    """Compare equal links with data-parallel training, and a mix with its fastest learners alone."""
     loss = results.mean(links, seeds)
     baselines = [results.mean(num_machines, seeds) for num_machines in NUM_MACHINES]
     fastest = [link for link in links if link == min(links)]
     if len(fastest) < len(links):
         reference = results.mean(fastest, seeds)
         label = f"{_named(fastest)} alone (worth {worth(reference, baselines)})"
-    else:
+    elif against_fixed:
         candidates = FIXED.get(links[0], [{"wire_format": "bf16"}])
-        best = candidates[0]
-        if searches:
-            best = min(candidates, key=lambda settings: results.mean(links, [SEARCH_SEED], **settings))
+        best = min(candidates, key=lambda settings: results.mean(links, [SEARCH_SEED], **settings))
         label, reference = f"`{_flags(best)}`", results.mean(links, seeds, **best)
+    else:
+        label, reference = "Data-parallel training", results.mean(len(links), seeds)
     machines = worth(loss, baselines)
     merged = results.mean(links, seeds, "merged")
     change = loss / reference - 1
@@ -157,10 +149,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--links", nargs="+", type=lambda text: [int(link) for link in text.split(",")])
     parser.add_argument("--download-factor", type=float, default=5.0)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--no-search", action="store_true", help="compare with the first fixed setting only")
-    parser.add_argument("--task", choices=TASKS, default="english")
-    parser.add_argument("--results", type=Path, default=Path(__file__).with_name("worth_results.jsonl"))
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1])
+    parser.add_argument("--fixed", action="store_true", help="compare equal links with the best fixed setting")
+    parser.add_argument("--task", choices=TASKS, default="tied")
+    parser.add_argument("--results", type=Path, default=Path("worth_results.jsonl"))
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
@@ -168,7 +160,7 @@ def main() -> None:
     print("| Upload in steps | Seeds | Loss | Worth | Tokens merged | Compared with | Change in loss |")
     print("|---|--:|--:|--:|--:|---|--:|")
     for links in arguments.links or ROWS:
-        print(row(results, links, arguments.seeds, searches=not arguments.no_search), flush=True)
+        print(row(results, links, arguments.seeds, against_fixed=arguments.fixed), flush=True)
 
 
 if __name__ == "__main__":
