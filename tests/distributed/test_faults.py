@@ -79,8 +79,8 @@ def stop_all(run: Run) -> None:
 def test_learner_recovers_from_suspend_and_kill(start_run: Any) -> None:
     """Check that a learner recovers after being suspended, and resumes from its checkpoint after being killed.
 
-    Every fragment version that the learner applies must match the version published by the syncer. This test uses int4
-    because of its large rounding error. The other wire formats are covered in tests/whole.
+    Every fragment version that the learner applies must match what the syncer has sent. This test uses int4 because of
+    its large rounding error. The other wire formats are covered in tests/whole.
     """
     run = start_run(expected_learners=2, wire_format="int4", link_timeout_seconds=LINK_TIMEOUT_SECONDS, **SETTINGS)
     for learner_id in (0, 1):
@@ -105,6 +105,7 @@ def test_learner_recovers_from_suspend_and_kill(start_run: Any) -> None:
     stop_all(run)
     check_healed(run.tape(), newcomer)
     check_digests(run.tape())
+    assert not [path.name for path in run.path.glob("learner-*.log") if "wrong digest" in path.read_text()]
 
 
 def has_missed_a_version(tape: Sequence[dict[str, Any]]) -> bool:
@@ -134,13 +135,17 @@ def check_healed(tape: Sequence[dict[str, Any]], life: str) -> None:
 
 
 def check_digests(tape: Sequence[dict[str, Any]]) -> None:
-    """Check the digests that the learners reported after applying each version."""
+    """Check the digests that the learners reported after applying each exact version.
+
+    A download during the suspension can make the link look slow. The learner then lags, and gets an approximation
+    that it verifies by itself.
+    """
     (initial,) = (line["digests"] for line in tape if line["kind"] == "values")
     published = {(index, (1, 0)): digest for index, digest in enumerate(initial)}
     for line in tape:
         if line["kind"] == "round":
             published[line["fragment_index"], tuple(line["version"])] = line["digest"]
-    applied = [line for line in tape if line["kind"] == "applied"]
+    applied = [line for line in tape if line["kind"] == "applied" and line["rounding"] is None]
     for line in applied:
         assert line["digest"] == published[line["fragment_index"], tuple(line["version"])], line
     for learner_id in (0, 1):
