@@ -201,10 +201,16 @@ class LoopCheckpoints:
     def _rmtree(self, rmtree: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         checkpoint = Path(os.fsdecode(path)).absolute()
         is_sibling = self._latest is not None and checkpoint.parent == self._latest[0].parent
-        if kwargs.get("dir_fd") is None and (is_sibling or states.states_in(checkpoint)):
-            states.remove_state(checkpoint, self.learner_id, lambda _: rmtree(path, *args, **kwargs))
-        else:
+        is_plain_path = kwargs.get("dir_fd") is None
+        if is_plain_path and (states.states_in(checkpoint) or (is_sibling and not checkpoint.exists())):
+            states.remove_state(checkpoint, self.learner_id)  # another learner may have deleted it since it was listed
+            return
+        try:
             rmtree(path, *args, **kwargs)
+        except FileNotFoundError:
+            # Another learner had removed the last state before the check above, and has now removed the rest.
+            if not (is_plain_path and is_sibling):
+                raise
 
 
 def _automatic_directory(accelerator: Accelerator) -> Path | None:

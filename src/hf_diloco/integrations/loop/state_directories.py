@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable
 from pathlib import Path
 from shutil import rmtree  # the original, also while LoopCheckpoints overrides it
 
@@ -45,13 +44,13 @@ def find_state(checkpoint: Path, learner_id: int | None) -> Path | None:
     return next((state for state in states if (state / STATE_FILE).is_file()), None)
 
 
-def remove_state(checkpoint: Path, learner_id: int | None, remove: Callable[[Path], None] = rmtree) -> None:
-    """Delete a learner's subdirectory from a checkpoint, and ``remove`` the checkpoint if no other learner uses it."""
+def remove_state(checkpoint: Path, learner_id: int | None) -> None:
+    """Delete a learner's subdirectory from a checkpoint, and the checkpoint itself if no other learner uses it."""
     own = own_state(checkpoint, learner_id)
     with locked(checkpoint.parent):
         if own.exists():
             (own / STATE_FILE).unlink(missing_ok=True)
             rmtree(own)
         if not states_in(checkpoint):
-            with contextlib.suppress(FileNotFoundError):  # another learner may have deleted it since it was listed
-                remove(checkpoint)
+            with contextlib.suppress(FileNotFoundError):  # another learner's script deletes it without the lock
+                rmtree(checkpoint)
