@@ -28,6 +28,7 @@ from quality_tasks import TASKS
 from size_plot import size_plot
 
 RESULTS = Path(__file__).with_name("quality_results.jsonl")
+ABLATION_PAGE = Path(__file__).with_name("README.md")
 PLOT = PAGE.with_name("quality-by-size.svg")
 MIN_PROGRESS = 0.9
 MAX_MARGIN = 1.2  # the progress of DPO
@@ -47,7 +48,7 @@ class Row:
 
     @property
     def baseline(self) -> Setup:
-        return replace(self.setup, settings={}, data_parallel=True)
+        return replace(self.setup, settings={}, declares_adapters=True, data_parallel=True)
 
     @property
     def tuned(self) -> Setup:
@@ -75,8 +76,8 @@ def _recipe(**settings: object) -> Row:
     return Row(f"`{flags}`", Setup("adamw", settings=settings), divisor=2)
 
 
-def _ablation(label: str, **settings: object) -> Row:
-    return Row(label, Setup("size_27k", settings=settings), max_seeds=1)
+def _ablation(label: str, setup: Setup, divisor: int = 1) -> Row:
+    return Row(label, setup, divisor, max_seeds=1)
 
 
 SIZES = {
@@ -95,19 +96,11 @@ TABLES = {
         Row("3,000 steps, untied embeddings", Setup("untied"), max_change=0.01, max_seeds=1),
         Row("Many learners", Setup("bpe", 16), max_change=0.03),
         Row("Muon", Setup("bpe_muon", 8), max_change=0.03),
-        Row("Muon, `--sync-every 6`", Setup("bpe_muon", 8, {"sync_every": 6}), max_seeds=1),
         Row("Eight times the batch", Setup("large_batch"), max_change=0.03, max_seeds=1),
         Row("16 experts", Setup("experts"), max_change=0.03, max_seeds=1),
         Row("Two sites with English, two with code", Setup("sites"), max_change=0.03, max_seeds=1),
         Row("Three learners join halfway", Setup("bpe", num_late=3), max_change=0.03, max_seeds=1),
         *SIZES.values(),
-    ],
-    "ablation": [
-        _ablation("No boost", outer_boost=0),
-        _ablation("No momentum", outer_momentum=0, merge="rms", outer_boost=1, weight_decay_exponent=0.5),
-        _ablation("Unchanged weight decay", weight_decay_exponent=0),
-        _ablation("`--merge balanced`, the default of release 0.6", merge="balanced"),
-        _ablation("`--merge rda`, which does not orthogonalize", merge="rda"),
     ],
     "recipes": [
         _recipe(preset="paper"),
@@ -115,6 +108,16 @@ TABLES = {
         _recipe(preset="paper", outer_lr=1.0, outer_momentum=0.3),
     ],
 }
+_NO_MOMENTUM = {"outer_momentum": 0, "merge": "rms", "outer_boost": 1, "weight_decay_exponent": 0.5}
+ABLATION = [
+    _ablation("No boost: DPO at the low rate", Setup("dpo", 8, {"outer_boost": 0}), 10),
+    _ablation("Undeclared adapter: DPO with LoRA at the low rate", Setup("lora_dpo", 8, declares_adapters=False), 10),
+    _ablation("No momentum: 3,000 steps", Setup("tied", settings=_NO_MOMENTUM)),
+    _ablation("Unchanged weight decay: 3,000 steps", Setup("tied", settings={"weight_decay_exponent": 0})),
+    _ablation("`--merge balanced`, the default of 0.6.0: 3,000 steps", Setup("tied", settings={"merge": "balanced"})),
+    _ablation("`--merge rda`, without boost: 3,000 steps", Setup("tied", settings={"merge": "rda", "outer_boost": 0})),
+    _ablation("No frequent early merges: Muon", Setup("bpe_muon", 8, {"sync_every": 24})),
+]
 
 
 def _mean(runs: list[Result], name: str) -> float:
@@ -169,6 +172,25 @@ def tables(results: Results) -> dict[str, str]:
     return {name: markdown([compare(results, row)[0] for row in rows]) for name, rows in measured.items() if rows}
 
 
+def _outcome(row: Row, ours: list[Result], theirs: list[Result]) -> str:
+    if TASKS[row.setup.task].post_training:
+        return f"progress {relative_progress(ours, theirs):.2f}"
+    return f"loss {100 * loss_change(ours, theirs):+.1f} %"
+
+
+def ablation_table(results: Results) -> str:
+    """Return the results without each part of the default rule as Markdown, beside the default's on the same seed."""
+    lines = []
+    for row in _measured(results, ABLATION):
+        without, theirs = row.runs(results)
+        default = replace(row, setup=replace(row.baseline, data_parallel=False))
+        complete = with_seeds_of(default.runs(results)[0], without)
+        if complete:
+            outcomes = {"Default": _outcome(row, complete, theirs), "Changed": _outcome(row, without, theirs)}
+            lines.append({"Change and workload": row.label, **outcomes})
+    return markdown(lines)
+
+
 def plot(results: Results) -> str:
     """Return the change in loss at each measured size as an SVG image."""
     runs = {size: row.runs(results) for size, row in SIZES.items()}
@@ -176,7 +198,7 @@ def plot(results: Results) -> str:
 
 
 def select(pattern: str) -> list[Row]:
-    rows = [row for table in TABLES.values() for row in table if re.search(pattern, row.setup.name)]
+    rows = [row for table in (*TABLES.values(), ABLATION) for row in table if re.search(pattern, row.setup.name)]
     if not rows:
         raise SystemExit(f"No setup matches --only {pattern!r}. Names look like {Setup('dpo', 8).name!r}.")
     return rows
@@ -199,7 +221,7 @@ def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the setups whose name matches")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[31, 32, 33])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[41, 42, 43])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
     parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
@@ -215,11 +237,12 @@ def main() -> int:
         torch.set_flush_denormal(True)
         run_missing(results, rows, options.seeds, searches=not options.no_search)
     rendered = tables(results)
-    print(*rendered.values(), sep="\n\n")
+    print(*rendered.values(), ablation_table(results), sep="\n\n")
     if options.docs:
         update_page(rendered)
+        update_page({"ablation": ablation_table(results)}, ABLATION_PAGE)
         PLOT.write_text(plot(results), "utf-8")
-    missed = [row for row in _measured(results, rows) if not compare(results, row)[1]]
+    missed = [row for row in _measured(results, rows) if row not in ABLATION and not compare(results, row)[1]]
     for row in missed:
         print(f"Missed its target: {row.setup.name} at {1 / row.divisor:g} times the best rate")
     return int(bool(missed))

@@ -45,6 +45,7 @@ class Setup:
     time_scale: float = 1.0  # multiplies the duration of every step and transfer
     num_part_time: int = 0  # learners that are killed repeatedly, and are down half of the time
     num_late: int = 0  # learners that join halfway, when the batch of data-parallel training grows likewise
+    declares_adapters: bool = True
     absence: Absence | None = None  # the run is evaluated as soon as the absent learners have been merged
 
     @property
@@ -60,6 +61,7 @@ class Setup:
             "time_scale",
             "num_part_time",
             "num_late",
+            "declares_adapters",
             "absence",
         ):
             if getattr(self, name) != getattr(Setup, name):
@@ -154,6 +156,8 @@ def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], see
     start_seconds = [0.0] * num_early + [config.total_steps / 2] * setup.num_late
     for late in learners[num_early:]:
         late.forget()  # for the warm-up of a learner without optimizer state
+    if not setup.declares_adapters:
+        learners[0].adapters = ()
     run = MeteredRun(config, learners, setup.speeds, seed=seed, start_seconds=start_seconds)
     shift_seconds = config.total_steps / (2 * _NUM_SHIFTS)
     for learner_id in range(setup.num_part_time):

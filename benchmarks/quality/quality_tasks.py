@@ -285,6 +285,7 @@ class Learner:
     def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: bool = False) -> None:
         self.model = build_model(task, seed)
         self.weights = dict(self.model.named_parameters())  # the trainable ones
+        self.uses_muon = muon
         self.num_tokens = 0
         self._task = task
         self._data = data

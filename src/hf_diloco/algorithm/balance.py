@@ -29,11 +29,11 @@ _NUM_SAMPLES = 8192  # estimates the cosine of a dense update to about 0.01, wit
 
 
 class Balance(NamedTuple):
-    """The coefficients of an outer step, each between 0 and 1."""
+    """The coefficients of an outer step. The two factors are between 0 and 1."""
 
     boost_factor: float = 1.0
     momentum_factor: float = 1.0  # an explicit momentum is left as it is
-    kept_length: float = 0.0  # the share of its length that every direction has at least, after the boost
+    kept_length: float = 0.0  # the multiple of its length that every direction has at least, after the boost
 
 
 def relative_rank(shapes: Iterable[Sequence[int]]) -> float:

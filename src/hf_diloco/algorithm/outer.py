@@ -13,8 +13,8 @@ working learners M, and is zero for a single learner:
     μ = 1 - 1 / √M       Θ ← Θ - lr ‖Δ‖ φ(u)       φ(x) = x / ‖x‖
 
 `outer_boost` multiplies lr by 1 + boost (1 - 1 / √M), and each step is also multiplied by a `scale` from weighting.py.
-With the default merge rule and M > 1, Δ is orthogonalized first (see orthogonalize.py), but no direction of the step is
-shorter than it was in Δ. Adapters are the exception (see adapter_step.py).
+With M > 1, the default merge rule lowers the boost for large updates and the momentum for frequent merges (see
+step_rule.py). It also orthogonalizes Δ first (see orthogonalize.py), but shortens none of its directions.
 
 The rules of earlier releases leave embeddings out. `orthogonal` also shortens the dominant directions, `balanced`
 adapts to each update (see balance.py), and `auto` is `orthogonal` with a factor of 1 + boost for a classifier.
@@ -30,11 +30,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_diloco.algorithm.adapter_step import AdapterStep
 from hf_diloco.algorithm.balance import Balance, measure_balance, relative_rank
 from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.algorithm.orthogonalize import is_classifier, is_orthogonalized, orthogonalize_
+from hf_diloco.algorithm.step_rule import StepRule
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import SyncerConfig
@@ -82,11 +82,12 @@ class OuterOptimizer:
         self._buffers: dict[str, Tensor] = {}  # b above
         self._orthogonalize: Callable[..., None] | None = None
         self.upload_format = "fp32"  # of the next step's updates; their rounding noise is not amplified
+        self.num_inner_steps = math.inf  # between the previous step and the next
         self._boost = 0.0
         self._boosts_fully = False
         self._skipped: frozenset[str] | None = None
-        self._balance: Callable[[Tensor, Tensor, Tensor | None], Balance] = lambda *_: Balance()  # of Δ, Θ, b
-        self._max_boost: Callable[[Tensor, Tensor, int], float] = lambda *_: math.inf  # of Δ, Θ, M
+        self._step_rule: StepRule | None = None  # of `rms`
+        self._balanced_rank: float | None = None  # of `balanced`
 
     @classmethod
     def for_fragment(
@@ -104,14 +105,10 @@ class OuterOptimizer:
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment)
         if config.merge == "rms":
             optimizer._skipped = layout.adapters
-            optimizer._balance = lambda *_: Balance(kept_length=1.0)
-            if layout.adapters.intersection(fragment.names):
-                optimizer._balance = lambda *_: Balance(momentum_factor=0.0, kept_length=1.0)
-                optimizer._max_boost = AdapterStep(fragment, layout).max_boost
+            optimizer._step_rule = StepRule(fragment, layout, config.outer_boost)
         elif config.merge == "balanced":
-            rank = relative_rank(layout.shapes.values())
-            optimizer._balance = partial(measure_balance, rank=rank)
-            if rank < 1:
+            optimizer._balanced_rank = relative_rank(layout.shapes.values())
+            if optimizer._balanced_rank < 1:
                 optimizer._orthogonalize = None
         return optimizer
 
@@ -158,13 +155,10 @@ class OuterOptimizer:
         The merge rule may adapt them to the merged pseudogradient ``delta``.
         """
         value = self._values[name]
-        balance, max_boost = Balance(), math.inf
-        if num_learners > 1 and delta is not None:
-            balance = self._balance(delta, value, self._buffers.get(name))
-            max_boost = self._max_boost(delta, value, num_learners)
+        balance = self._balance(name, delta, num_learners) if num_learners > 1 and delta is not None else Balance()
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
-        boost = min(1 + self._boost * boost_share * balance.boost_factor, max_boost)
+        boost = 1 + self._boost * boost_share * balance.boost_factor
         is_first = name not in self._buffers
         if not momentum:
             self._buffers.pop(name, None)
@@ -181,6 +175,13 @@ class OuterOptimizer:
             min_gain=balance.kept_length / boost,
             skipped=self._skipped,
         )
+
+    def _balance(self, name: str, delta: Tensor, num_learners: int) -> Balance:
+        if self._step_rule is not None:
+            return self._step_rule.balance(delta, self._values[name], num_learners, self.num_inner_steps)
+        if self._balanced_rank is not None:
+            return measure_balance(delta, self._values[name], self._buffers.get(name), self._balanced_rank)
+        return Balance()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the momentum buffers by name, without copying. The dict is empty until a step has used momentum."""

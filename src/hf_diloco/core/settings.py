@@ -166,12 +166,13 @@ class SyncerConfig:
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
-        "changes the direction of the outer step but not its length. The default is lower for adapters.",
+        "changes the direction of the outer step but not its length. The default is lower for frequent merges and "
+        "for adapters.",
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
-        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). It is lower for large "
-        "updates of adapters. If outer_lr or outer_momentum is given, the default is 0.",
+        "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The default merge rule "
+        "lowers it for large updates. If outer_lr or outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"),

@@ -58,6 +58,11 @@ def normalizes_gradients(optimizer: Any) -> bool:
     return _is_muon(optimizer) or (bool(groups) and all("betas" in group or _is_muon_group(group) for group in groups))
 
 
+def uses_muon(optimizer: Any) -> bool:
+    """Return whether an optimizer is Muon, or combines it with another."""
+    return _is_muon(optimizer) or any(map(_is_muon_group, getattr(optimizer, "param_groups", ())))
+
+
 def _unwrapped(optimizer: Any) -> Any:
     while getattr(optimizer, "optimizer", None) is not None:  # the wrappers of Accelerate and ZeRO
         optimizer = optimizer.optimizer

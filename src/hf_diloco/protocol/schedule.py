@@ -24,6 +24,7 @@ class TrainingSpec(NamedTuple):
     is_decay_scalable: bool = False  # `Schedule.decay_factor` has an effect
     decay_steps: int = 0  # of a final decay that takes a fixed number of global steps
     curve: tuple[float, ...] = ()  # shares of the peak rate, evenly spaced over that decay or after the warm-up
+    uses_muon: bool = False  # for at least one parameter group
 
 
 class Schedule(NamedTuple):

@@ -39,7 +39,7 @@ class Model(Protocol):
     Some attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
     set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
     ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names the tensors of an
-    adapter.
+    adapter, and ``uses_muon`` declares that optimizer.
     """
 
     shapes: dict[str, tuple[int, ...]]  # of the trainable tensors

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from hf_diloco.integrations.shared.schedules import declared_steps, num_steps, unwrap
-from hf_diloco.learner.weight_decay import is_decay_scalable
+from hf_diloco.learner.weight_decay import is_decay_scalable, uses_muon
 from hf_diloco.protocol.schedule import TrainingSpec
 
 _NUM_SAMPLES = 7
@@ -38,6 +38,7 @@ def describe_training(
         is_decay_scalable=is_decay_scalable(optimizer),
         decay_steps=decay_steps,
         curve=_curve(scheduler, first_step * steps_per_update, last_step * steps_per_update),
+        uses_muon=uses_muon(optimizer),
     )
 
 

@@ -7,9 +7,11 @@ from collections.abc import Iterable
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.members import Member
 
 _RAMP_DIVISOR = 16  # early in a run, the merge interval is the step count divided by this
+_MUON_RAMP_DIVISOR = 256  # Muon gains more than AdamW from the combined batch, and so loses more between merges
 
 
 @renamed(hasten="expedite")
@@ -18,7 +20,7 @@ class DueFragments(dict[int, int]):
 
     Fragment p is due at each step s with s mod H = floor(p * H / P). If a queued fragment becomes due again, its step
     is updated but its position is not. With the default H, merges are more frequent early in the run, when the interval
-    is 1/16 of the current step. Slow links stretch this schedule.
+    is 1/16 of the current step, or 1/256 with Muon. Slow links stretch this schedule.
     """
 
     def __init__(self, config: SyncerConfig) -> None:
@@ -26,14 +28,20 @@ class DueFragments(dict[int, int]):
         self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
         self._has_ramp = config.merges_early
+        self._ramp_divisor = _RAMP_DIVISOR
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
         self.wanted_interval = self.interval  # the same on unlimited links
         self._skipped_turns = 0.0  # by which slow links have delayed the schedule; an interval has H turns
 
+    def set_optimizer(self, training: TrainingSpec | None) -> None:
+        """Prolong the frequent early merges if a learner's optimizer needs them."""
+        if training is not None and training.uses_muon:
+            self._ramp_divisor = _MUON_RAMP_DIVISOR
+
     def advance(self, old: int, new: int, min_interval: float = 0.0) -> None:
         """Schedule the fragments that become due between the outer steps ``old`` and ``new``, each at most once."""
         if self._has_ramp:
-            self.wanted_interval = min(max(new / _RAMP_DIVISOR, 1.0), float(self._sync_every))
+            self.wanted_interval = min(max(new / self._ramp_divisor, 1.0), float(self._sync_every))
         self.interval = max(self.wanted_interval, min_interval)
         for step in range(max(old, new - max(self._sync_every, math.ceil(self.interval))) + 1, new + 1):
             first = self._turn(step - 1)
@@ -64,11 +72,11 @@ class DueFragments(dict[int, int]):
         # This is H ∫ ds / interval(s).
         if not self._has_ramp:
             return step
-        if step < _RAMP_DIVISOR:
+        if step < self._ramp_divisor:
             return self._sync_every * step
-        ramp_steps = self._sync_every * _RAMP_DIVISOR
+        ramp_steps = self._sync_every * self._ramp_divisor
         if step < ramp_steps:
-            return round(ramp_steps * (1 + math.log(step / _RAMP_DIVISOR)))
+            return round(ramp_steps * (1 + math.log(step / self._ramp_divisor)))
         return round(step + ramp_steps * math.log(self._sync_every))
 
     def expedite(self, delivering: Iterable[Member], open_fragments: Iterable[int], outer_step: int) -> None:

@@ -318,6 +318,7 @@ class Rounds:
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model(shape for _, shape in hello.shapes)
         self.traffic.set_model(shape for _, shape in hello.shapes)
+        self._due.set_optimizer(hello.training)
         member.upload_meter.reconnect()
         member.download_seconds_per_byte = hello.download_seconds_per_byte
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting

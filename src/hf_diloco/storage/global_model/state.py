@@ -252,6 +252,7 @@ class GlobalState:
         fragment = self.layout.fragments[fragment_index]
         configured = self._configs[fragment_index].wire_format
         outer.upload_format, wire_format = formats or Formats(configured, configured)
+        outer.num_inner_steps = max(version.outer_step - self.versions[fragment_index].outer_step, 0)
         difference, new_digest = self.arithmetic.step_and_publish(
             fragment, outer, merged, num_learners, published, wire_format, scale
         )
