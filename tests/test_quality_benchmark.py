@@ -45,6 +45,8 @@ def test_docs_match_the_recorded_results(quality, script, page):
     benchmark = importlib.import_module(script)
     tables = benchmark.tables(quality.Results(benchmark.RESULTS))
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read(page)))
+    if script == "regimes":
+        tables["ablation"] = quality.ablation_table(quality.Results(quality.RESULTS))
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 

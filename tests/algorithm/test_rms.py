@@ -13,13 +13,15 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.kernels.fused import FusedArithmetic
 from hf_diloco.kernels.pool import Pool
 from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.messages import Hello, Version
+from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.run_spec import RunSpec
 
 pytestmark = pytest.mark.fast
 
 SINGULAR_VALUES = torch.tensor([10.0] + [1.0] * 31)
-ORTHOGONALIZED = SINGULAR_VALUES.clamp(min=1.5 * SINGULAR_VALUES.square().mean().sqrt())  # with four learners
+FULL_BOOST = 4**0.22  # of four learners
+BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.01, FULL_BOOST), (0.012, 1.291), (0.019, 1.026), (0.021, 1), (1, 1)]
 
 
 @pytest.fixture(params=[Arithmetic(), FusedArithmetic(Pool(1))], ids=lambda one: one.name)
@@ -35,10 +37,14 @@ def merged(arithmetic, updates, weights=(1, 1, 1, 1)):
     return accumulator.result().view_as(updates[0])
 
 
-def outer_step(arithmetic, layout, value, update, num_learners=4):
+def orthogonalized(boost):
+    return torch.maximum(boost**0.5 * SINGULAR_VALUES, boost * SINGULAR_VALUES.square().mean().sqrt())
+
+
+def outer_step(arithmetic, layout, value, update, num_learners=4, **settings):
     (fragment,) = layout.fragments
     moved = value.clone()
-    optimizer = OuterOptimizer.for_fragment(moved, fragment, layout, SyncerConfig())
+    optimizer = OuterOptimizer.for_fragment(moved, fragment, layout, SyncerConfig(**settings))
     arithmetic.step_and_publish(fragment, optimizer, update.clone(), num_learners, value.clone(), "bf16")
     return value - moved
 
@@ -59,22 +65,52 @@ def test_row_that_one_of_four_learners_changed_keeps_half_of_its_update(arithmet
 
 
 @pytest.mark.parametrize("name", ["layer.weight", "embed_tokens.weight", "classifier.weight"])
-@pytest.mark.parametrize(("num_learners", "expected"), [(1, SINGULAR_VALUES), (4, ORTHOGONALIZED)])
+@pytest.mark.parametrize(("num_learners", "expected"), [(1, SINGULAR_VALUES), (4, orthogonalized(FULL_BOOST))])
 def test_weak_directions_of_a_thin_matrix_are_lengthened(arithmetic, name, num_learners, expected):
     layout, directions = FragmentLayout.build({name: (512, 32)}, 1), torch.eye(512, 32)
     update = (directions * SINGULAR_VALUES).flatten()
-    step = outer_step(arithmetic, layout, torch.ones_like(update), update, num_learners)
+    step = outer_step(arithmetic, layout, torch.full_like(update, 20), update, num_learners)
     torch.testing.assert_close(step.view(512, 32), directions * expected)
 
 
-@pytest.mark.parametrize(("size", "boost"), [(0.02, 4**0.22), (0.04, 1.5**0.5), (0.1, 0.6**0.5), (1, 4**-0.22)])
-def test_boost_of_an_adapter_falls_with_its_own_size(arithmetic, size, boost):
+@pytest.mark.parametrize(("size", "boost"), BOOST_BY_SIZE)
+def test_boost_falls_with_the_size_of_the_matrices_update(arithmetic, size, boost):
+    layout = FragmentLayout.build({"matrix": (32, 128), "norm": (128,)}, 1)
+    update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
+    value = torch.cat([update / size, torch.full((128,), 1e4)])
+    step = outer_step(arithmetic, layout, value, torch.cat([update, torch.zeros(128)]))
+    torch.testing.assert_close(step[:-128].view(32, 128).diag(), orthogonalized(boost), rtol=1e-3, atol=0)
+
+
+@pytest.mark.parametrize(("size", "boost"), BOOST_BY_SIZE)
+def test_adapter_is_boosted_as_a_whole_by_its_own_size(arithmetic, size, boost):
     layout = FragmentLayout.build({"factor": (32, 128), "head": (32, 128)}, 1, adapters=["factor"])
     update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
-    value = torch.cat([update / size, torch.zeros_like(update)])
+    value = torch.cat([(32 / 128) ** 0.5 * update / size, torch.zeros_like(update)])
     factor, head = outer_step(arithmetic, layout, value, update.repeat(2)).view(2, 32, 128)
-    torch.testing.assert_close(factor.diag(), boost * SINGULAR_VALUES, rtol=1e-4, atol=0)
-    assert head.diag()[:2].tolist() == pytest.approx([10, boost / 1.5 * float(ORTHOGONALIZED[1])], rel=1e-4)
+    torch.testing.assert_close(factor.diag(), boost * SINGULAR_VALUES, rtol=1e-3, atol=0)
+    torch.testing.assert_close(head.diag(), orthogonalized(boost), rtol=1e-3, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("num_learners", "outer_boost", "expected"), [(4, 0, 1), (4, 2, 2 * FULL_BOOST - 1), (8, 1, 8**0.22), (16, 1, 1.75)]
+)
+def test_boost_follows_its_setting_and_stays_below_two(arithmetic, num_learners, outer_boost, expected):
+    layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
+    step = outer_step(arithmetic, layout, value, value / 1000, num_learners, outer_boost=outer_boost)
+    torch.testing.assert_close(step, expected * value / 1000)
+
+
+@pytest.mark.parametrize(("num_steps", "momentum"), [(0, 0.0), (6, 0.125), (23, 0.479), (24, 0.5), (100, 0.5)])
+def test_momentum_grows_with_the_steps_since_the_previous_merge(num_steps, momentum):
+    state = GlobalState(FragmentLayout.build({"bias": (2,)}, 1), SyncerConfig(num_fragments=1), 1)
+    state.set_initial(0, torch.zeros(2))
+    updates = dict.fromkeys(range(4), "")
+    state.merge(0, torch.tensor([1.0, 0]), Version(1, 50), updates)
+    before = state.values[0].clone()
+    state.merge(0, torch.tensor([0, 1.0]), Version(1, 50 + num_steps), updates)
+    expected = normalize(torch.tensor([momentum**2, 1 + momentum]), dim=0)
+    torch.testing.assert_close(before - state.values[0], expected, rtol=0, atol=1e-3)
 
 
 def test_adapter_does_not_follow_its_earlier_updates(arithmetic):
@@ -82,8 +118,8 @@ def test_adapter_does_not_follow_its_earlier_updates(arithmetic):
     (fragment,), value = layout.fragments, torch.ones(128)
     optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
     for update in torch.eye(2, 128):
-        arithmetic.step_and_publish(fragment, optimizer, update / 10, 4, value.clone(), "bf16")
-    assert value[:3].tolist() == pytest.approx([1 - 4**0.22 / 10] * 2 + [1])
+        arithmetic.step_and_publish(fragment, optimizer, update / 100, 4, value.clone(), "bf16")
+    assert value[:3].tolist() == pytest.approx([1 - FULL_BOOST / 100] * 2 + [1])
 
 
 @pytest.mark.parametrize("rank", [1, 16])

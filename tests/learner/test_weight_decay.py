@@ -8,6 +8,7 @@ import torch
 from whole.in_process_world import World, make_model, parameters
 
 from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, config_to_dict, has_legacy_decay
+from hf_diloco.integrations.shared.training_spec import describe_training
 from hf_diloco.learner.weight_decay import scale_weight_decay
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
@@ -62,6 +63,21 @@ def test_wrapped_muon_is_scaled_and_an_l2_penalty_is_not(build, used, used_by_0_
     wrapper = SimpleNamespace(optimizer=inner, param_groups=groups, step=lambda: groups[0]["weight_decay"])
     scale_weight_decay(wrapper, 0.5, legacy=legacy)
     assert wrapper.step() == (used_by_0_5 if legacy else used)
+
+
+@pytest.mark.parametrize(
+    ("build", "expected"),
+    [
+        (torch.optim.Muon, True),
+        (lambda weights: torch.optim.Optimizer(weights, {"use_muon": True}), True),
+        (lambda weights: torch.optim.Optimizer(weights, {"use_muon": False}), False),
+        (torch.optim.AdamW, False),
+    ],
+)
+def test_learner_declares_muon(build, expected):
+    inner = build([torch.ones(2, 2)])
+    wrapper = SimpleNamespace(optimizer=inner, param_groups=inner.param_groups)
+    assert describe_training(wrapper, None, 10).uses_muon == expected
 
 
 @pytest.mark.parametrize("resumed_with", [{}, {"merge": "auto"}, {"outer_lr": 0.5}])

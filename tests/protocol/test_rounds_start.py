@@ -5,6 +5,7 @@ from rounds_by_hand import FIRST, Syncer, finish_round
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 
 pytestmark = pytest.mark.fast
@@ -113,6 +114,15 @@ def test_default_schedule_merges_more_often_early_in_training():
     assert set(closer[:15]) == {24}
     assert sum(closer[159:169]) == pytest.approx(10 * 24 / (165 / 16), abs=1)  # a sixteenth of 165 apart
     assert set(closer[384:]) == {1}
+
+
+@pytest.mark.parametrize(("step", "interval"), [(256, 1), (1024, 4), (6000, 23.4375), (6144, 24), (10_000, 24)])
+def test_frequent_merges_of_muon_end_later(step, interval):
+    due = DueFragments(SyncerConfig())
+    due.set_optimizer(TrainingSpec(uses_muon=True))
+    due.advance(step - 1, step)
+    assert due.interval == interval
+    assert len(due) == pytest.approx(24 / interval, abs=1)
 
 
 @pytest.mark.parametrize(("min_quorum", "t"), [(1, 9), (2, 6), (3, 3)])

@@ -130,6 +130,24 @@ def test_bandwidth_limits_the_number_of_merges(rate):
     assert 10 <= limited.participants.total() <= 60 / 4 + 8
 
 
+@pytest.mark.parametrize(
+    ("settings", "upload_steps", "more_merges"), [({}, 0.01, True), ({}, 200, False), ({"sync_every": 24}, 0.01, False)]
+)
+def test_muon_merges_more_often_only_with_bandwidth_to_spare(settings, upload_steps, more_merges):
+    def num_merges(uses_muon):
+        models = [Counting(), Counting()]
+        for model in models:
+            model.shapes, model.uses_muon = {"bias": (1024,)}, uses_muon
+        config = SyncerConfig(total_steps=200, expected_learners=2, **settings)
+        virtual = VirtualRun(config, models, [Speed(bytes_per_second=2048 / upload_steps)] * 2)
+        virtual.run()
+        assert [model.num_steps for model in models] == [200, 200]
+        return virtual.participants.total()
+
+    ratio = num_merges(True) / num_merges(False)
+    assert ratio > 1.5 if more_merges else ratio == pytest.approx(1, abs=0.1)
+
+
 def test_jitter_depends_only_on_the_seed():
     def duration(seed):
         virtual = VirtualRun(SyncerConfig(total_steps=10), [Counting()], [Speed(jitter=0.3)], seed=seed)
