@@ -33,6 +33,7 @@ PLOT = PAGE.with_name("quality-by-size.svg")
 MIN_PROGRESS = 0.9
 MAX_MARGIN = 1.2  # the progress of DPO
 MAX_FORGETTING = 1.25
+_NUM_NOISY_SEEDS = 5  # for rows whose baseline varies between seeds by more than their target allows
 _CURVE_DIVISORS = (1, 5, 10)  # of the best rate; these runs trace how data-parallel training forgets as it progresses
 
 
@@ -44,7 +45,7 @@ class Row:
     setup: Setup
     divisor: int = 1  # of the baseline's best learning rate
     max_change: float = math.inf  # in the loss of pre-training
-    max_seeds: int | None = None
+    max_seeds: int = 3
 
     @property
     def baseline(self) -> Setup:
@@ -66,8 +67,9 @@ class Row:
         return with_seeds_of(ours, theirs), with_seeds_of(theirs, ours)
 
 
-def _at_two_rates(num_learners: int, **labels: str) -> list[Row]:
-    return [Row(label, Setup(task, num_learners), divisor) for task, label in labels.items() for divisor in (1, 10)]
+def _at_two_rates(num_learners: int, max_seeds: int = 3, **labels: str) -> list[Row]:
+    setups = {label: Setup(task, num_learners) for task, label in labels.items()}
+    return [Row(label, setup, divisor, max_seeds=max_seeds) for label, setup in setups.items() for divisor in (1, 10)]
 
 
 def _recipe(**settings: object) -> Row:
@@ -87,14 +89,14 @@ SIZES = {
 TABLES = {
     "post_training": [
         *_at_two_rates(8, sft="SFT", lora="SFT, LoRA of rank 8", dpo="DPO", lora_dpo="DPO, LoRA of rank 8"),
-        *_at_two_rates(8, grpo="GRPO", reward="Reward model"),
+        *_at_two_rates(8, max_seeds=_NUM_NOISY_SEEDS, grpo="GRPO", reward="Reward model"),
         *_at_two_rates(2, lora_2_dpo="DPO, LoRA of rank 2", lora_32_dpo="DPO, LoRA of rank 32"),
         *_at_two_rates(2, bpe_sft="SFT with BPE"),
     ],
     "pretraining": [
         Row("3,000 steps", Setup("tied"), max_change=0.01),
         Row("3,000 steps, untied embeddings", Setup("untied"), max_change=0.01, max_seeds=1),
-        Row("Many learners", Setup("bpe", 16), max_change=0.03),
+        Row("Many learners", Setup("bpe", 16), max_change=0.03, max_seeds=_NUM_NOISY_SEEDS),
         Row("Muon", Setup("bpe_muon", 8), max_change=0.03),
         Row("Eight times the batch", Setup("large_batch"), max_change=0.03, max_seeds=1),
         Row("16 experts", Setup("experts"), max_change=0.03, max_seeds=1),
@@ -221,7 +223,7 @@ def run_missing(results: Results, rows: list[Row], seeds: list[int], *, searches
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the setups whose name matches")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[41, 42, 43])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[41, 42, 43, 44, 45])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
     parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")

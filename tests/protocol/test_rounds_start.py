@@ -116,10 +116,22 @@ def test_default_schedule_merges_more_often_early_in_training():
     assert set(closer[384:]) == {1}
 
 
-@pytest.mark.parametrize(("step", "interval"), [(256, 1), (1024, 4), (6000, 23.4375), (6144, 24), (10_000, 24)])
-def test_frequent_merges_of_muon_end_later(step, interval):
+@pytest.mark.parametrize(
+    ("num_learners", "uses_muon", "step", "interval"),
+    [
+        (4, False, 256, 16),
+        (5, False, 250, 10),
+        (15, False, 450, 2),
+        (17, False, 1024, 4),
+        (2, True, 256, 1),
+        (2, True, 6000, 23.4375),
+        (2, True, 10_000, 24),
+    ],
+)
+def test_frequent_merges_end_later_with_many_learners_or_muon(num_learners, uses_muon, step, interval):
     due = DueFragments(SyncerConfig())
-    due.set_optimizer(TrainingSpec(uses_muon=True))
+    due.adapt(num_learners, TrainingSpec(uses_muon=uses_muon))
+    due.adapt(1)  # a learner returns after all have left
     due.advance(step - 1, step)
     assert due.interval == interval
     assert len(due) == pytest.approx(24 / interval, abs=1)

@@ -148,6 +148,18 @@ def test_muon_merges_more_often_only_with_bandwidth_to_spare(settings, upload_st
     assert ratio > 1.5 if more_merges else ratio == pytest.approx(1, abs=0.1)
 
 
+def test_many_learners_merge_more_often_unless_they_train_an_adapter():
+    def num_merges(num_learners, adapters=()):
+        models = [Counting() for _ in range(num_learners)]
+        models[0].adapters = adapters
+        config = SyncerConfig(total_steps=100, expected_learners=num_learners)
+        virtual = VirtualRun(config, models, [Speed()] * num_learners)
+        virtual.run()
+        return virtual.participants.total()
+
+    assert num_merges(2) == num_merges(6, ["weight"]) < num_merges(6)
+
+
 def test_jitter_depends_only_on_the_seed():
     def duration(seed):
         virtual = VirtualRun(SyncerConfig(total_steps=10), [Counting()], [Speed(jitter=0.3)], seed=seed)

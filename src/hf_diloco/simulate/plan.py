@@ -190,7 +190,7 @@ class Needs:
         self._window = min(flow.window(members.present[0]), self._num_fragments)
         # A learner answers at one step boundary and applies the merge at the next.
         self._protocol_merges_per_step = min(self._window, flow.max_open_rounds(), len(sizes) / (2 + lag_steps))
-        due = DueFragments(self.resolved_config)
+        due = self._new_schedule()
         due.advance(0, 1, self._min_interval)
         num_first = math.ceil(min(len(sizes) / due.interval, self._protocol_merges_per_step))
         self._num_in_transit = min(max(flow.steady_window(members.present[0]), num_first), self._window)
@@ -317,9 +317,14 @@ class Needs:
         """Return the coordinator's mean time per merge for the work that is divided among the shards."""
         return self.shard_fraction * (self.cpu_seconds(cpu).syncer - self._protocol_seconds)
 
+    def _new_schedule(self) -> DueFragments:
+        due = DueFragments(self.resolved_config)
+        due.adapt(self.resolved_config.expected_learners)
+        return due
+
     def early_merges(self, site: Site) -> list[float]:
         """Return the number of fragment merges per step at the start of a run, until the merge interval reaches H."""
-        due = DueFragments(self.resolved_config)
+        due = self._new_schedule()
         limit = self._max_merges_per_step(site)
         counts: list[float] = []
         while True:

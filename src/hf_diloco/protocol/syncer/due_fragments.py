@@ -10,8 +10,8 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.members import Member
 
-_RAMP_DIVISOR = 16  # early in a run, the merge interval is the step count divided by this
-_MUON_RAMP_DIVISOR = 256  # Muon gains more than AdamW from the combined batch, and so loses more between merges
+# Early in a run, the merge interval is the step count divided by a number between these.
+_MIN_RAMP_DIVISOR, _MAX_RAMP_DIVISOR = 16, 256
 
 
 @renamed(hasten="expedite")
@@ -20,7 +20,7 @@ class DueFragments(dict[int, int]):
 
     Fragment p is due at each step s with s mod H = floor(p * H / P). If a queued fragment becomes due again, its step
     is updated but its position is not. With the default H, merges are more frequent early in the run, when the interval
-    is 1/16 of the current step, or 1/256 with Muon. Slow links stretch this schedule.
+    is at most 1/16 of the current step. Slow links stretch this schedule.
     """
 
     def __init__(self, config: SyncerConfig) -> None:
@@ -28,15 +28,19 @@ class DueFragments(dict[int, int]):
         self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
         self._has_ramp = config.merges_early
-        self._ramp_divisor = _RAMP_DIVISOR
+        self._ramp_divisor = _MIN_RAMP_DIVISOR
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
         self.wanted_interval = self.interval  # the same on unlimited links
         self._skipped_turns = 0.0  # by which slow links have delayed the schedule; an interval has H turns
 
-    def set_optimizer(self, training: TrainingSpec | None) -> None:
-        """Prolong the frequent early merges if a learner's optimizer needs them."""
-        if training is not None and training.uses_muon:
-            self._ramp_divisor = _MUON_RAMP_DIVISOR
+    def adapt(self, num_learners: int, training: TrainingSpec | None = None) -> None:
+        """Prolong the frequent early merges for many learners or for Muon.
+
+        Both gain more from combining their batches, and so lose more between merges. The divisor never falls, because
+        each change of it shifts the fragments' turns.
+        """
+        wanted = _MAX_RAMP_DIVISOR if training is not None and training.uses_muon else num_learners**2
+        self._ramp_divisor = min(max(self._ramp_divisor, wanted), _MAX_RAMP_DIVISOR)
 
     def advance(self, old: int, new: int, min_interval: float = 0.0) -> None:
         """Schedule the fragments that become due between the outer steps ``old`` and ``new``, each at most once."""

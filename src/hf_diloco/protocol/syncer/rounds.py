@@ -318,7 +318,8 @@ class Rounds:
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model(shape for _, shape in hello.shapes)
         self.traffic.set_model(shape for _, shape in hello.shapes)
-        self._due.set_optimizer(hello.training)
+        if not hello.adapters:  # with more merges, the boost of an adapter would overshoot
+            self._due.adapt(len(self.members.connected()), hello.training)
         member.upload_meter.reconnect()
         member.download_seconds_per_byte = hello.download_seconds_per_byte
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
