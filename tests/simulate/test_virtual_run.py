@@ -148,6 +148,12 @@ def test_muon_merges_more_often_only_with_bandwidth_to_spare(settings, upload_st
     assert ratio > 1.5 if more_merges else ratio == pytest.approx(1, abs=0.1)
 
 
+def test_status_has_the_measured_interval_of_the_early_merges():
+    virtual = VirtualRun(SyncerConfig(total_steps=99, expected_learners=2), [Counting(), Counting()], [Speed()] * 2)
+    virtual.run(until=14)
+    assert virtual.syncer.rounds.effective_sync_every == 2  # one is wanted, but a round trip takes two
+
+
 def test_many_learners_merge_more_often_unless_they_train_an_adapter():
     def num_merges(num_learners, adapters=()):
         models = [Counting() for _ in range(num_learners)]

@@ -245,9 +245,10 @@ class Rounds:
     def effective_sync_every(self) -> float:
         """The measured merge interval in steps. It is below H early in a run and above H on a slow network."""
         steps = self._merged_at[-1] - self._merged_at[0] if self._merged_at else 0
-        if steps < self.config.sync_every:  # too few steps to measure, or merges are catching up
-            return self._due.interval
-        return steps * len(self.current) / (len(self._merged_at) - 1)
+        measured = steps * len(self.current) / max(len(self._merged_at) - 1, 1)
+        if steps < self.config.sync_every:  # too few steps to tell that merges are behind, or they are catching up
+            return max(self._due.interval, min(measured, self.config.sync_every))
+        return measured
 
     def done(self, now: float) -> bool:
         """Return whether the final model is saved and every learner has received it, left or timed out."""
