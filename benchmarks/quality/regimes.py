@@ -88,7 +88,7 @@ def run_missing(results: Results, pattern: str, seeds: list[int]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", metavar="REGEX", help="the setups to run")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[31])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[41])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--report", action="store_true", help="do not train")
     parser.add_argument("--docs", action="store_true", help="update the tables of benchmarks/quality/README.md")
