@@ -4,6 +4,8 @@ BIN := .venv/bin
 STAMP := .venv/.up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
+# pip compiles on one core. Some packages contain files for other versions of Python, which do not compile.
+COMPILE := $(RUN) compileall -qq -j 0 -x '/tests?/' .venv/lib || true
 SUITES := extended direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -16,8 +18,9 @@ venv: $(STAMP)
 $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(RUN) pip install --quiet --upgrade pip
-	$(RUN) pip install --quiet -c constraints.txt torch==2.13.0
-	$(RUN) pip install --quiet -c constraints.txt -e '.[dev]'
+	$(RUN) pip install --quiet --no-compile -c constraints.txt torch==2.13.0
+	$(RUN) pip install --quiet --no-compile -c constraints.txt -e '.[dev]'
+	$(COMPILE)
 	touch $@
 
 loader-libraries: $(LOADER_LIBRARIES)/.up-to-date  ## Mosaic Streaming, LitData, WebDataset and torchdata, for tests/loaders
@@ -34,10 +37,11 @@ demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minute
 	$(BIN)/python examples/demo.py
 
 test: $(STAMP)  ## the quick tests
-	$(RUN) pytest -m "not long" -n 2 --dist worksteal
+	$(RUN) pytest -m "not long" -n 3 --dist worksteal
 
 test-long: $(STAMP) loader-libraries  ## what is too long for `make test`
-	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
+	$(RUN) pip install --quiet --no-compile -c constraints.txt -e '.[dev,dev-long]'
+	$(COMPILE)
 	$(RUN) pytest -m "long and not alone and not extended" -n 3 --dist worksteal
 	$(RUN) pytest -m "long and alone and not extended"
 

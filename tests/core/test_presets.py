@@ -43,21 +43,21 @@ def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
     ("given", "num_learners", "length"),
     [
         ({}, 1, 1.0),
-        ({}, 4, 1.5),
+        ({}, 4, 4**0.22),
         ({"outer_lr": 1.0}, 4, 1.0),
         ({"preset": "paper", "outer_momentum": 0.0}, 4, 0.7),
         ({"preset": "low-bandwidth"}, 1, 1.0),
-        ({"preset": "low-bandwidth"}, 4, 1.5),
+        ({"preset": "low-bandwidth"}, 4, 4**0.22),
         ({"preset": "low-bandwidth"}, 100, 1.9),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, 4, 0.5),
         ({"outer_boost": 2, "outer_lr": 0.4}, 4, 0.8),
     ],
 )
 def test_outer_step_size_depends_on_settings(given, num_learners, length):
-    layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.zeros(3)
+    layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.tensor([0, 0, 1e4])
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**given))
-    optimizer.step({"value": torch.ones(3)}, num_learners)
-    assert value.tolist() == pytest.approx([-length] * 3)
+    optimizer.step({"value": torch.tensor([1.0, 1, 0])}, num_learners)  # small enough for the whole boost
+    assert value.tolist() == pytest.approx([-length, -length, 1e4])
 
 
 @pytest.mark.parametrize("boost", [-0.1, float("inf"), float("nan")])
