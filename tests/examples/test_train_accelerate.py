@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from children import Process
 from safetensors.torch import load_file
 
 from hf_diloco.storage.tape import read_tape
@@ -42,8 +43,10 @@ def test_example_trains_without_a_syncer(tmp_path):
 def test_example_trains_with_two_learners(tmp_path):
     command = (sys.executable, "-m", "hf_diloco.cli.main", "launch", "--num-learners", "2", "--run-dir", "run")
     settings = ("--num-fragments", "6", "--sync-every", "6", "--no-attach")
-    printed = run(tmp_path, *command, *settings, str(SCRIPT), "--output_dir", "out", *SHORT, "--max_steps", "60")
-    assert "global step 60 of 60" in printed
+    script = (SCRIPT, "--output_dir", "out", *SHORT, "--max_steps", "60")
+    process = Process([*command, *settings, *script], tmp_path / "log", directory=tmp_path, forks=True)
+    assert process.wait() == 0, process.tail()
+    assert "global step 60 of 60" in process.log.read_text()
     model = load_file(tmp_path / "run" / "model" / "model.safetensors")
     torch.testing.assert_close(load_file(tmp_path / "out" / "model.safetensors"), model, rtol=0, atol=0)
     for learner in json.loads((tmp_path / "run" / "status.json").read_text())["learners"]:
