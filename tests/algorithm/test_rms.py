@@ -21,7 +21,7 @@ pytestmark = pytest.mark.fast
 
 SINGULAR_VALUES = torch.tensor([10.0] + [1.0] * 31)
 FULL_BOOST = 4**0.22  # of four learners
-BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.01, FULL_BOOST), (0.012, 1.291), (0.019, 1.026), (0.021, 1), (1, 1)]
+BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.01, FULL_BOOST), (0.012, 1.29099), (0.019, 1.02598), (0.021, 1), (1, 1)]
 
 
 @pytest.fixture(params=[Arithmetic(), FusedArithmetic(Pool(1))], ids=lambda one: one.name)
@@ -79,7 +79,7 @@ def test_boost_falls_with_the_size_of_the_matrices_update(arithmetic, size, boos
     update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
     value = torch.cat([update / size, torch.full((128,), 1e4)])
     step = outer_step(arithmetic, layout, value, torch.cat([update, torch.zeros(128)]))
-    torch.testing.assert_close(step[:-128].view(32, 128).diag(), orthogonalized(boost), rtol=1e-3, atol=0)
+    torch.testing.assert_close(step[:-128].view(32, 128).diag(), orthogonalized(boost), rtol=1e-4, atol=0)
 
 
 @pytest.mark.parametrize(("size", "boost"), BOOST_BY_SIZE)
@@ -88,8 +88,8 @@ def test_adapter_is_boosted_as_a_whole_by_its_own_size(arithmetic, size, boost):
     update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
     value = torch.cat([(32 / 128) ** 0.5 * update / size, torch.zeros_like(update)])
     factor, head = outer_step(arithmetic, layout, value, update.repeat(2)).view(2, 32, 128)
-    torch.testing.assert_close(factor.diag(), boost * SINGULAR_VALUES, rtol=1e-3, atol=0)
-    torch.testing.assert_close(head.diag(), orthogonalized(boost), rtol=1e-3, atol=0)
+    torch.testing.assert_close(factor.diag(), boost * SINGULAR_VALUES, rtol=1e-4, atol=0)
+    torch.testing.assert_close(head.diag(), orthogonalized(boost), rtol=1e-4, atol=0)
 
 
 @pytest.mark.parametrize(
