@@ -238,11 +238,11 @@ def main() -> int:
         torch.set_num_threads(1)
         torch.set_flush_denormal(True)
         run_missing(results, rows, options.seeds, searches=not options.no_search)
-    rendered = tables(results)
-    print(*rendered.values(), ablation_table(results), sep="\n\n")
+    rendered, ablation = tables(results), ablation_table(results)
+    print(*rendered.values(), ablation, sep="\n\n")
     if options.docs:
         update_page(rendered)
-        update_page({"ablation": ablation_table(results)}, ABLATION_PAGE)
+        update_page({"ablation": ablation}, ABLATION_PAGE)
         PLOT.write_text(plot(results), "utf-8")
     missed = [row for row in _measured(results, rows) if row not in ABLATION and not compare(results, row)[1]]
     for row in missed:
