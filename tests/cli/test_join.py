@@ -26,6 +26,13 @@ print(f"running as {learner_id} with {sys.argv[1:]}")
 while not os.path.exists("exit"):
     time.sleep(0.05)
 """
+REFUSED = """
+import sys
+from hf_diloco.errors import LearnerRefusedError
+error = LearnerRefusedError("another model")
+error.is_final = sys.argv[1] == "final"
+raise error
+"""
 
 
 @pytest.fixture
@@ -72,6 +79,11 @@ def test_learner_ids_are_unique_and_survive_restarts(start, tmp_path):
     assert printed(learners["1"], running) == "1"
     (tmp_path / "exit").touch()
     assert [learner.wait() for learner in learners.values()] == [0, 0, 0]
+
+    (tmp_path / "refused.py").write_text(REFUSED)
+    for kind, code in (("final", 78), ("temporary", 1)):
+        refused = start(*join, "--max-restarts=0", "--no-attach", "refused.py", kind, forks=True)
+        assert refused.wait() == code, refused.tail()
 
     (tmp_path / "wrong").touch(mode=0o600)
     (tmp_path / "wrong").write_text("0" * 64)

@@ -259,6 +259,8 @@ class JoinedLearner:
             raise self._token_error
         if worker.exit_code in (0, NOT_ATTACHABLE):
             return JoinOutcome.REFUSED if worker.exit_code else JoinOutcome.FINISHED
+        if child.cause().is_final:
+            return JoinOutcome.REFUSED
         return JoinOutcome.NO_SYNCER if self._syncer_is_gone() and not self._num_stop_requests else JoinOutcome.FAILED
 
     def _start(self, log: Path) -> Child:
