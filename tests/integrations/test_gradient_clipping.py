@@ -48,6 +48,21 @@ def test_trainer_clips_a_hard_batch_for_four_learners(tmp_path, settings, optim,
     assert "clip_grad_norm_" not in vars(trainer.accelerator)
 
 
+def test_overflowing_norm_clips_the_gradients_to_zero(tmp_path):
+    run, norms = Run(tmp_path, expected_learners=4, start_timeout_seconds=0), Norms()
+    trainer = run.trainer(0, norms, max_steps=3, max_grad_norm=0.01)
+    weight = next(trainer.model.parameters())
+    weight.register_hook(lambda gradient: gradient + (1e25 if trainer.state.global_step == 1 else 0))
+    # Before release 1.16, Accelerate passes any limit to PyTorch.
+    trainer._clip_grad_norm = lambda model: clip_grad_norm_(model.parameters(), trainer.args.max_grad_norm)
+    try:
+        run.train(trainer)
+    finally:
+        run.end()
+    assert norms.clipped[1] == 0
+    assert norms.clipped[2] == pytest.approx(0.02, rel=0.5)
+
+
 def test_loop_can_clip_parts_of_the_model_separately():
     accelerator, weights = Accelerator(cpu=True), [torch.zeros(1), torch.zeros(1)]
     learner = SimpleNamespace(schedule=Schedule(num_clipped_together=4))

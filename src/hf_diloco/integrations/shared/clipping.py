@@ -18,6 +18,9 @@ from hf_diloco.learner.rank import Rank
 from hf_diloco.learner.weight_decay import normalizes_gradients
 from hf_diloco.protocol.schedule import Schedule
 
+# No fp32 norm reaches this without overflowing. An infinite limit, divided by such a norm, would make gradients NaN.
+_UNREACHABLE_NORM = 1e30
+
 
 class GradientClipping:
     """Corrects the gradients after ``accelerator.clip_grad_norm_``. The norm that the script sees is unchanged.
@@ -61,7 +64,7 @@ class GradientClipping:
 class TrainerClipping:
     """Clips in Trainer's ``on_pre_optimizer_step``, because with tensor parallelism it bypasses the accelerator.
 
-    That event follows Trainer's own clipping, and does not pass the norm. ``max_grad_norm`` is therefore infinite
+    That event follows Trainer's own clipping, and does not pass the norm. ``max_grad_norm`` is therefore out of reach
     between the last backward pass and the event, so that Trainer only unscales the gradients and logs their norm.
     """
 
@@ -94,7 +97,7 @@ class TrainerClipping:
         limit = self._args.max_grad_norm or 0.0
         will_clip = self._gradient_state.sync_gradients and 0 < limit < math.inf
         if will_clip and self._combined.begin_step(self._learner.schedule.num_clipped_together):
-            self._max_norm, self._args.max_grad_norm = limit, math.inf
+            self._max_norm, self._args.max_grad_norm = limit, _UNREACHABLE_NORM
         return loss
 
     def _restore_limit(self) -> None:
