@@ -7,7 +7,8 @@ Any other number makes a run of that many steps.
 
 The number can have other readings: a budget of steps may be a whole number of passes by chance, and many diffusers
 scripts count batches instead of optimizer steps. If an option of the script, such as `--max_train_steps` or
-`--num_epochs`, has the value of one of these readings, that reading is used.
+`--num_epochs`, has the value of one of these readings, that reading is used. Otherwise, a new run with several learners
+asks for the length.
 
 The length (`T_max` or `total_iters`) of PyTorch's `CosineAnnealingLR`, `PolynomialLR`, or a `LinearLR` that decays
 to 0, could mean steps or epochs. hf-diloco therefore uses that length only if it equals the number of steps in a
@@ -42,12 +43,15 @@ class Length:
         num_epochs: The number of passes over the training set by all learners together.
         is_inferred: Whether the length was inferred from the scheduler. If True, the syncer's setting takes precedence.
         may_be_steps: Whether the epochs are so short that they may divide a round number of steps by chance.
+        epochs_by_batches: The number of epochs if the script has counted batches instead of optimizer steps, or None
+            if that reading is ruled out.
     """
 
     total_steps: int | None = None
     num_epochs: float | None = None
     is_inferred: bool = False
     may_be_steps: bool = False
+    epochs_by_batches: int | None = None
 
 
 def steps_per_epoch(accelerator: Accelerator, dataloader: Any) -> int | None:
@@ -92,7 +96,9 @@ def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Len
     if budget and steps / budget in (per_update, accumulation, per_update * accumulation):
         return Length(budget, is_inferred=True)
     own_epochs = _script_option("epochs")
-    if own_epochs and any(steps == own_epochs * size * factor for size, factor in _sizes(dataloader, per_update)):
+    batch_counts = [size * factor for size, factor in _sizes(dataloader, per_update) if size]
+    by_batches = [steps // count for count in batch_counts if steps % count == 0]
+    if own_epochs in by_batches:
         return replace(given_length(accelerator, dataloader, own_epochs, None), is_inferred=True)
     num_epochs = _whole_epochs(accelerator, dataloader, steps, per_update)
     if declared and per_update == accelerator.num_processes:  # the scheduler counts the batches of all ranks
@@ -101,7 +107,10 @@ def _length_of(accelerator: Accelerator, dataloader: Any, scheduler: Any) -> Len
         per_epoch = steps_per_epoch(accelerator, dataloader) or 0
         is_round = steps % (_ROUND_STEPS * per_update) == 0
         may_be_steps = is_round and per_epoch < min(num_epochs, _ROUND_STEPS) and num_epochs != own_epochs
-        return Length(num_epochs * per_epoch, num_epochs, is_inferred=True, may_be_steps=may_be_steps)
+        length = Length(num_epochs * per_epoch, num_epochs, is_inferred=True, may_be_steps=may_be_steps)
+        if accumulation > 1 and by_batches and num_epochs not in (own_epochs, *by_batches):
+            return replace(length, epochs_by_batches=by_batches[0])
+        return length
     if declared and steps % per_update == 0:
         return Length(steps // per_update, is_inferred=True)
     return Length()
