@@ -27,6 +27,8 @@ class ModelPart:
     adapter_names: Mapping[str, str] | None = None  # name in the adapter's file -> name in the submodule
     weights_name: str | None = None  # name of the weight file, if it differs from the Transformers or PEFT default
     metadata: Mapping[str, str] = field(default_factory=dict)  # for the header of the weight file
+    scales: Mapping[str, float] = field(default_factory=dict)  # name in the weight file -> factor for its values
+    notice: str | None = None  # for the user, if the part does not load in the usual way
 
 
 @dataclass(frozen=True, kw_only=True)
