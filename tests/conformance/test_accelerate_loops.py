@@ -42,7 +42,7 @@ def train(path, script, *arguments, num_ranks=1, **environment):
     def start(index):
         variables = {**run.learner_environment(index), **CPU, "HF_DILOCO_TRANSPORT": "direct", **environment}
         variables["HF_DILOCO_SHARED_DIRECTORY"] = "1"  # as `hf-diloco launch` sets it
-        command = [*launcher, SCRIPTS / script, *arguments]
+        command = [*launcher, SCRIPTS / script, f"--num_train_epochs={NUM_EPOCHS}", *arguments]
         return Process(command, path / f"learner-{index}.log", variables, directory=path)
 
     learners = [start(0), start(1)]
@@ -69,7 +69,11 @@ def train(path, script, *arguments, num_ranks=1, **environment):
 
 
 def assert_saved_the_global_model(path, name):
-    torch.testing.assert_close(load_file(path / "out" / name), load_file(path / "run/model" / name), rtol=0, atol=0)
+    expected = load_file(path / "out" / name)
+    if "lora" in name:  # the export includes lora_alpha / r, and repeats each tensor under its name in a pipeline
+        expected = {key: 4 * tensor if "lora_B" in key else tensor for key, tensor in expected.items()}
+        expected |= {f"unet.{key}": tensor for key, tensor in expected.items()}
+    torch.testing.assert_close(load_file(path / "run/model" / name), expected, rtol=0, atol=0)
 
 
 def test_no_trainer_script_matches_ddp(tmp_path):

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-_INITIALIZATIONS = ("pissa", "olora", "corda", "loftq", "lora_ga")  # prefixes of `init_lora_weights`
+_INITIALIZATIONS = ("pissa", "olora", "corda", "astra", "loftq", "lora_ga")  # prefixes of `init_lora_weights`
+
+
+def changes_base(config: Any) -> bool:
+    """Return whether the initialization in a PEFT configuration subtracts the adapter from the base weights."""
+    return str(getattr(config, "init_lora_weights", "")).lower().startswith(_INITIALIZATIONS)
 
 
 def residual_names(model: Any) -> list[str]:
@@ -14,8 +19,7 @@ def residual_names(model: Any) -> list[str]:
     them. All learners therefore take them from the first one, like the ranks of DDP. Quantized weights cannot be
     replaced without their scales, and are left out.
     """
-    methods = [str(getattr(config, "init_lora_weights", "")).lower() for config in model.peft_config.values()]
-    if not any(method.startswith(_INITIALIZATIONS) for method in methods):
+    if not any(map(changes_base, getattr(model, "peft_config", {}).values())):
         return []
     weights = {name: one for name, one in model.named_parameters() if name.endswith(".base_layer.weight")}
     return [name for name, one in weights.items() if one.is_floating_point() and not hasattr(one, "quant_state")]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,12 @@ from torch import nn
 
 from hf_diloco.core.model_notes import ModelPart
 from hf_diloco.model.adapters import adapter_file_names, injected_adapter
+from hf_diloco.model.residuals import changes_base
+
+# Pipelines select the tensors of a component by these prefixes.
+_PREFIXES = {"diffusers.models.unets.": "unet.", "diffusers.models.transformers.": "transformer."}
+_LORA_TENSORS = (".lora_A.weight", ".lora_B.weight", ".lora_B.bias", ".lora_magnitude_vector")
+_LORA_FILE = "pytorch_lora_weights.safetensors"
 
 
 def is_diffusers_model(model: nn.Module) -> bool:
@@ -31,14 +38,47 @@ def save_diffusers_config(model: Any, kind: type, root: Path, part: ModelPart) -
     """
     part = replace(part, is_pretrained=False)
     if adapter := injected_adapter(model):
-        names = adapter_file_names(model) or {}
-        config = json.dumps(model.peft_config[adapter].to_dict(), default=sorted, sort_keys=True)
-        return replace(
-            part,
-            adapter_names={in_file.removeprefix("base_model.model."): name for in_file, name in names.items()},
-            weights_name="pytorch_lora_weights.safetensors",
-            metadata={"lora_adapter_metadata": config},
-        )
+        return _adapter_part(model, adapter, replace(part, weights_name=_LORA_FILE))
     config = json.dumps({**json.loads(model.to_json_string()), "_class_name": kind.__name__}, indent=2)
     (root / part.directory / "config.json").write_text(config + "\n", encoding="utf-8")
     return replace(part, weights_name="diffusion_pytorch_model.safetensors")
+
+
+def _adapter_part(model: Any, adapter: str, part: ModelPart) -> ModelPart:
+    """Describe a file that both ``pipeline.load_lora_weights`` and ``model.load_lora_adapter(prefix=None)`` load.
+
+    The first reads only names with a prefix and the second only names without, so each tensor is stored under both.
+    No stored configuration suits both. Without one, diffusers assumes a scaling of 1, so ``lora_B`` includes it.
+    """
+    saved = adapter_file_names(model) or {}
+    names = {in_file.removeprefix("base_model.model."): name for in_file, name in saved.items()}
+    config = model.peft_config[adapter]
+    prefix = _pipeline_prefix(model)
+    if prefix is None or _needs_config(config, names):
+        metadata = {"lora_adapter_metadata": json.dumps(config.to_dict(), default=sorted, sort_keys=True)}
+        notice = (
+            "pipeline.load_lora_weights() ignores this kind of adapter. Load it into its model with "
+            f'load_lora_adapter(path, prefix=None, weight_name="{_LORA_FILE}").'
+        )
+        return replace(part, adapter_names=names, metadata=metadata, notice=notice)
+    names |= {prefix + in_file: name for in_file, name in names.items()}
+    scales = {}
+    for in_file, name in names.items():
+        if ".lora_B." in name:
+            layer = model.get_submodule(name.partition(".lora_B.")[0])
+            scales[in_file] = float(layer.scaling[adapter])
+    return replace(part, adapter_names=names, scales=scales)
+
+
+def _needs_config(config: Any, names: Iterable[str]) -> bool:
+    """Return whether diffusers cannot be relied on to infer an adapter's settings from its tensors."""
+    is_lora = all(name.endswith(_LORA_TENSORS) for name in names)
+    return not is_lora or bool(config.rank_pattern) or changes_base(config)
+
+
+def _pipeline_prefix(model: nn.Module) -> str | None:
+    for kind in type(model).__mro__:
+        for package, prefix in _PREFIXES.items():
+            if kind.__module__.startswith(package):
+                return prefix
+    return None

@@ -148,7 +148,7 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
     shapes = {name: all_shapes[source] for name, source in sources.items()}
     is_pretrained = part.is_pretrained and part.adapter_names is None
     skeleton = None
-    notice = None
+    notice = part.notice
     if is_pretrained and (config := _read_config(directory)):
         (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         try:
@@ -160,6 +160,7 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
 
     def save(names: list[str], scratch: Path) -> None:
         state = {name: read(sources[name]) for name in names}
+        state |= {name: state[name] * part.scales[name] for name in names if name in part.scales}
         if skeleton is None:  # safetensors rejects tensors that share memory
             save_file({name: tensor.clone() for name, tensor in state.items()}, scratch / "model.safetensors")
         else:
