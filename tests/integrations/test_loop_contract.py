@@ -192,6 +192,9 @@ def test_reported_loss_is_the_mean_of_the_accumulated_batches(run, accelerator, 
         ("--num_epochs 8", 24, 2, Length(24, 8)),
         ("--num-train-epochs 20", 60, 2, Length(60, 20)),
         ("--save_steps 60 --max_steps 7 --epochs 10.5", 60, 1, Length(60, 10, may_be_steps=True)),
+        ("", 12, 2, Length(12, 4, epochs_by_batches=2)),
+        ("", 12, 4, Length(12, 6, epochs_by_batches=2)),
+        ("", 9, 2, Length(9, 3)),  # one and a half passes of batches
         ("", 66, 1, Length(66, 11)),
         ("", 30, 1, Length(30, 5)),
     ],
@@ -212,3 +215,20 @@ def test_doubtful_unit_is_asked_for_before_training(run, accelerator, capsys, mo
         assert_rejected(capsys, lambda: next(iter(script.loader)), "`--total-steps 60` if each learner")
     else:
         assert len(next(iter(script.loader))) == 4
+
+
+@pytest.mark.parametrize(("has_peers", "length"), [(True, None), (False, None), (True, {"epochs": 2})])
+def test_scheduler_that_may_count_batches_needs_a_length(run, accelerator, capsys, monkeypatch, has_peers, length):
+    monkeypatch.setattr(Membership, "has_peers", lambda _: has_peers)
+    make_scheduler = functools.partial(linear, num_steps=2 * PER_EPOCH)
+    train(plain := Script(accelerator(gradient_accumulation_steps=2), make_scheduler), 2)
+    script = Script(accelerator(run := run(), length=length, gradient_accumulation_steps=2), make_scheduler)
+    question = "`--epochs 4` if it counts optimizer steps, but `--epochs 2` if it counts batches"
+    if has_peers and not length:
+        assert_rejected(capsys, lambda: next(iter(script.loader)), question)
+        return
+    train(script, 2)
+    assert script.rates == plain.rates
+    assert (question in capsys.readouterr().err) == (not length)
+    if length:
+        assert_holds_global(run, script.model)

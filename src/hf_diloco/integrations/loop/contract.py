@@ -61,9 +61,20 @@ class Contract:
         self._has_loaded = self.is_broken = False
 
     def check_start(self) -> None:
-        """Ask for the unit of a new run's length if it is in doubt. With one learner, both units mean the same."""
+        """Ask for a new run's length if it is in doubt. A single learner trains the same model under each reading."""
         length = self._session.setup.length
-        if length.may_be_steps and self.is_inferred and self.starts_with_run and self._session.member.has_peers():
+        if not (self.is_inferred and self.starts_with_run):
+            return
+        if length.epochs_by_batches:
+            doubt = (
+                f"the scheduler's length means `--epochs {length.num_epochs}` if it counts optimizer steps, but "
+                f"`--epochs {length.epochs_by_batches}` if it counts batches."
+            )
+            if self._session.member.has_peers():
+                self._reject(f"{doubt} Start a new run with the length of the script's loop. {SET_LENGTH}")
+            if self._session.setup.accelerator.is_main_process:
+                say(f"{doubt} If it counts batches, start a new run with that option before you add learners.")
+        if length.may_be_steps and self._session.member.has_peers():
             self._reject(
                 f"the scheduler is built for {length.total_steps} steps, which may or may not mean {length.num_epochs} "
                 f"epochs. Start a new run with `--total-steps {length.total_steps}` if each learner should take that "
