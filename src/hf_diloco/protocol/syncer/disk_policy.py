@@ -1,0 +1,16 @@
+"""Decides from the size of a model whether the syncer gives up something else to write less to its disk."""
+
+from __future__ import annotations
+
+# At this size and with steps of 1 s, a journal in bf16 takes 360 GB a day, about what a consumer SSD is rated for.
+LARGE_MODEL_PARAMETERS = 50_000_000
+
+
+def spares_disk(num_parameters: int) -> bool:
+    """Return whether a run with this many trainable parameters could wear out the syncer's disk."""
+    return num_parameters >= LARGE_MODEL_PARAMETERS
+
+
+def finest_shared_format(num_parameters: int) -> str:
+    """Return the most precise format that a run chooses for its merges, each of which is written to the journal."""
+    return "int8" if spares_disk(num_parameters) else "bf16"
