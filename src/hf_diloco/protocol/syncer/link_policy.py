@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
+from hf_diloco.protocol.syncer.disk_policy import finest_shared_format
 
 SMALLEST_FORMAT = "int2"
 PRECISE_FORMAT = "int8"  # the smallest whose rounding error needs no correction
@@ -87,6 +88,8 @@ def plan_links(
     previous: LinkPlan | None = None,
     wanted_interval: float | None = None,
     idle: Collection[int] = (),
+    *,
+    num_parameters: int = 0,
 ) -> LinkPlan:
     """Choose the formats and intervals that the settings leave open.
 
@@ -96,6 +99,7 @@ def plan_links(
         previous: The plan in effect, whose choices are kept in borderline cases.
         wanted_interval: The interval on unlimited links, which is below ``sync_every`` early in a run.
         idle: The learners that are joining or pausing. They download merges, but cannot set the pace.
+        num_parameters: The number of trainable parameters, which limits the format of the downloads.
     """
     previous = previous or LinkPlan(config.wire_format, config.sync_every)
     if len(links) == len(idle):
@@ -112,7 +116,8 @@ def plan_links(
     # Each lagging learner costs the syncer a copy, so at least half of the pace setters keep up.
     downloads = [links[who].download for who in pace_setters]
     download_steps = statistics.median_low(downloads) if allows_lagging(config) else max(downloads)
-    shared_format = fixed_format or finest_format(download_steps / interval, previous.download_format)
+    fitting_format = finest_format(download_steps / interval, previous.download_format)
+    shared_format = fixed_format or min(fitting_format, finest_shared_format(num_parameters), key=relative_size)
     formats = {}
     intervals = {}
     for who, link in links.items():

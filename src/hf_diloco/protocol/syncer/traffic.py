@@ -74,7 +74,8 @@ class Traffic:
         if (links, wanted_interval, idle) != self._planned_for:
             self._links = links
             self._planned_for = links, wanted_interval, idle
-            self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle)
+            num_parameters = self.model_bytes // 2
+            self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle, num_parameters=num_parameters)
         for member in measured:
             # Discarded work is lost, so one stalled update counts only by its share of the whole model.
             share = member.upload_meter.num_full_transfers(len(member.fragments)) / len(member.fragments)
