@@ -4,7 +4,7 @@ import tarfile
 from pathlib import Path
 
 FIXTURES = Path(__file__).with_name("releases")
-RELEASES = ("b697e99", "2546aff", "58eaa23", "e0bdd8e", "aed0e0f", "b0a7560", "ec4ff43")
+RELEASES = ("b697e99", "2546aff", "58eaa23", "e0bdd8e", "aed0e0f", "b0a7560", "ec4ff43", "d3ee530")
 RUNS = [
     (release, path.name.removesuffix(".tar.gz"))
     for release in RELEASES
@@ -15,8 +15,11 @@ RUNS = [
 
 def training_script(release: str, kind: str = "finished") -> Path:
     """Return the training script that created a stored run of a release."""
-    own = FIXTURES / release / ("train_stream.py" if kind.startswith("stream") else "train.py")
-    return own if own.exists() else FIXTURES / "train.py"
+    name = "train_stream.py" if kind.startswith("stream") else "train.py"
+    for earlier in reversed(RELEASES[: RELEASES.index(release) + 1]):
+        if (FIXTURES / earlier / name).exists():
+            return FIXTURES / earlier / name
+    return FIXTURES / name
 
 
 def unpack(release: str, kind: str, directory: Path) -> Path:

@@ -26,7 +26,16 @@ from hf_diloco.syncer.status.accounting import Account
 NUM_STEPS = {"b697e99": 120, "2546aff": 120}
 BY_EPOCHS = RELEASES[2:]  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
-FORMATS = {"b697e99": 1, "2546aff": 1, "58eaa23": 2, "e0bdd8e": 2, "aed0e0f": 3, "b0a7560": 4, "ec4ff43": 5}
+FORMATS = {
+    "b697e99": 1,
+    "2546aff": 1,
+    "58eaa23": 2,
+    "e0bdd8e": 2,
+    "aed0e0f": 3,
+    "b0a7560": 4,
+    "ec4ff43": 5,
+    "d3ee530": 6,
+}
 MERGE_RULES = {
     "b697e99": "rda-per-tensor",
     "2546aff": "rda",
@@ -35,6 +44,7 @@ MERGE_RULES = {
     "aed0e0f": "auto",
     "b0a7560": "auto",
     "ec4ff43": "balanced",
+    "d3ee530": "rms",
 }
 
 

@@ -107,10 +107,11 @@ def test_stored_runs_keep_their_algorithm(release, tmp_path):
     assert config_from_dict(directory.settings_of_run({"merge": "auto"})).merge == DEFAULT.merge
 
 
-def test_run_of_release_0_6_keeps_its_rule_and_still_adapts(tmp_path):
-    config = config_from_dict(RunDirectory(unpack("ec4ff43", "interrupted", tmp_path)).settings_of_run({}))
+@pytest.mark.parametrize(("release", "merge"), [("ec4ff43", "balanced"), ("d3ee530", "rms")])
+def test_run_of_a_recent_release_keeps_its_rule_and_still_adapts(release, merge, tmp_path):
+    config = config_from_dict(RunDirectory(unpack(release, "interrupted", tmp_path)).settings_of_run({}))
     assert given_settings(config) == {"num_fragments": 4, "sync_every": 8, "expected_learners": 2, "num_shards": 2}
-    assert (config.merge, config.is_automatic("wire_format")) == ("balanced", True)
+    assert (config.merge, config.is_automatic("wire_format")) == (merge, True)
 
 
 def test_stored_default_outlives_a_change_of_the_default(resume):
