@@ -115,24 +115,12 @@ def test_hub_models_benchmark_runs(tmp_path, hub_environment):
     assert final < initial
 
 
-def test_nanogpt_benchmark_runs(tmp_path):
-    (tmp_path / "text").write_text("abcdefgh" * 200)
-    assert figures(run_benchmark("nanogpt.py text --max-steps 30", tmp_path), "validation loss: #")[0] < 2
-
-
 def test_sorted_labels_benchmark_runs(tmp_path, hub_environment):
     (tmp_path / "reviews.csv").write_text("1,wonderful\n-1,terrible\n" * 700)
     command = "sorted_labels.py reviews.csv --num-seeds 1 --num-train 320"
     output = run_benchmark(command, tmp_path, environment=hub_environment)
     for case in ("shuffled", "sorted", "sorted-shard_dataset"):
         assert figures(output, f"^{case}: mean accuracy #") == [1]
-
-
-def test_two_learners_benchmark_runs(tmp_path):
-    output = run_benchmark("two_learners.py --seeds 1 --max_steps 20", tmp_path, may_miss_target=True)
-    *losses, num_merges = figures(output, "^ 1 0.001 # # # #")
-    assert all(0 < loss < UNTRAINED_LOSS for loss in losses)
-    assert num_merges > 1
 
 
 def test_device_memory_benchmark_runs(tmp_path):

@@ -20,7 +20,7 @@ def tasks(monkeypatch, tmp_path_factory):
     module = importlib.import_module("quality_tasks")
     monkeypatch.setattr(module, "CACHE", tmp_path_factory.getbasetemp() / "quality")
     for name, task in module.TASKS.items():
-        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="a*.py")
+        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="fx/*.py")
         monkeypatch.setitem(module.TASKS, name, tiny)
     return module
 

@@ -2,7 +2,7 @@
 
     python benchmarks/quality/faulty_learner.py
 
-The model is a character-level MLP, trained with AdamW on the source of Python's standard library. A faulty run is
+The model is a character-level MLP, trained with AdamW on the source code of `torch.nn`. A faulty run is
 compared with one in which the fourth learner stops when the fault begins, so both merge the same healthy tokens. A
 learner that recovers after a reset keeps training, so that run is compared with four healthy learners instead.
 Exits with 1 if a loss is more than 1 % higher, or if healthy runs lose more than 0.1 % of their updates or a learner.

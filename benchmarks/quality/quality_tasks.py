@@ -1,6 +1,6 @@
 """Models, datasets and the inner training step of the quality benchmark (see quality.py).
 
-The text is a dictionary of English (Debian's dict-gcide) or Python source code, in BPE tokens or in characters.
+The text is a dictionary of English (Debian's dict-gcide) or the sources of PyTorch, in BPE tokens or in characters.
 Training follows the Trainer's defaults (AdamW, gradient norm clipped to 1, linear decay, and no weight decay unless the
 task sets it), with a 5 % warm-up and no dropout.
 """
@@ -10,7 +10,6 @@ from __future__ import annotations
 import copy
 import gzip
 import os
-import sysconfig
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -45,7 +44,7 @@ class Task:
 
     num_steps: int
     first_lr: float  # where the learning rate search starts
-    text: str = "english"  # or "torch" for PyTorch's sources, or a pattern of files in the standard library
+    text: str = "english"  # or "torch" for PyTorch's sources, or a pattern of files among them
     batch_size: int = 4  # sequences per learner and step
     num_held_out: int = 2048  # sequences
     llama: tuple[int, int, int] = (2, 64, 192)  # layers, hidden size and MLP size
@@ -82,7 +81,7 @@ TASKS = {
     ),
     "short": _SHORT,
     "medium": replace(_SHORT, num_steps=1000),
-    "llama-0.1m": replace(_SHORT, text="*.py"),
+    "llama-0.1m": replace(_SHORT, text="nn/**/*.py"),
     "english": _ENGLISH,
     "adamw": replace(_ENGLISH, num_steps=1000),
     "muon": replace(_ENGLISH, num_steps=1000, muon=True, first_lr=8e-3),
@@ -141,8 +140,8 @@ def _shuffled(length: int, seed: int) -> Tensor:
 
 @cache
 def _library_sequences(pattern: str) -> tuple[Tensor, Tensor]:
-    """Return training and held-out sequences from files of the standard library."""
-    paths = sorted(Path(sysconfig.get_path("stdlib")).glob(pattern))
+    """Return training and held-out sequences from some source files of PyTorch, whose version is pinned."""
+    paths = sorted(Path(torch.__file__).parent.glob(pattern))
     text = " ".join(word for path in paths for word in path.read_text("ascii", errors="ignore").split())
     chunks = [text[start : start + _CHUNK] for start in (_CHUNK * _shuffled(len(text) // _CHUNK, 0)[:1500])]
     windows = [torch.tensor(list(chunk.encode())).unfold(0, SEQUENCE_LENGTH + 1, SEQUENCE_LENGTH) for chunk in chunks]
