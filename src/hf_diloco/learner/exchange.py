@@ -8,7 +8,6 @@ this work.
 from __future__ import annotations
 
 import logging
-import math
 import queue
 import random
 import threading
@@ -48,7 +47,6 @@ logger = logging.getLogger(__name__)
 _RECEIVE_SECONDS = 0.05  # `close` waits for the current call of `receive`
 _PAUSE_SECONDS = 0.1  # between boundaries while idle
 _SHORT_PAUSE_SECONDS = 0.005  # while operations are pending on other ranks
-_BURST_SIZE = 12 << 20  # number of parameters that can always be read from an accelerator at once
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 
 
@@ -121,7 +119,9 @@ class Exchange:
         self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
     ) -> None:
         check_environment()
-        self.progress = LearnerState(learner_id, hello, clock)  # read-only for callers
+        is_on_accelerator = pins or hello.stands_for > 0
+        # Callers only read this state.
+        self.progress = LearnerState(learner_id, hello, clock, is_on_accelerator=is_on_accelerator)
         self.fragments: Sequence[Fragment] = ()  # set on admission
         self.final_buffers = b""
         self.constants = ConstantsClient({})
@@ -196,7 +196,7 @@ class Exchange:
     def plan(self, max_operations: int, *, has_lag: bool = False) -> list[Operation]:
         """Return the operations to schedule now. Set ``has_lag`` if they will only run after the next step."""
         with self._changed:
-            return self.progress.plan(max_operations, time.monotonic(), self._max_copies(has_lag))
+            return self.progress.plan(max_operations, time.monotonic(), self.progress.num_free_copies(has_lag=has_lag))
 
     def plan_schedule(self, num_new_steps: int) -> Schedule | None:
         with self._changed:
@@ -205,15 +205,6 @@ class Exchange:
     def record_schedule(self, schedule: Schedule) -> None:
         with self._changed:
             self.send(self.progress.record_schedule(schedule))
-
-    def _max_copies(self, has_lag: bool) -> int | None:
-        """Return the maximum number of fragments to copy from the device in this step, to limit pinned memory use."""
-        welcome = self.progress.welcome
-        if not self._pins or welcome is None:  # only pinned memory needs a limit, because PyTorch never frees it
-            return None
-        largest = max(fragment.num_parameters for fragment in self.fragments)
-        per_step = max(math.ceil(len(self.fragments) / welcome.sync_every), _BURST_SIZE // largest)
-        return max(min(per_step, (1 + has_lag) * per_step - self.progress.num_cuts), 0)
 
     def complete_boundary(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:
         """Record the step count, token count and completed operations, and send any resulting messages."""
@@ -253,7 +244,7 @@ class Exchange:
         with self._changed:
             has_news = self._has_news
             self._has_news = False
-            has_work = self.progress.has_work and self._max_copies(has_lag=False) != 0
+            has_work = self.progress.has_work and self.progress.num_free_copies(has_lag=False) != 0
             if not is_idle or not (has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 

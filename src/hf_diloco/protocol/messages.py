@@ -6,6 +6,7 @@ tensor). Messages with a payload, even an empty one, arrive in order. Messages w
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -128,6 +129,21 @@ class Hello:
     saved_work: SavedWork | None = None  # It offers the work of its checkpoint until it has global parameters.
     training: TrainingSpec | None = None  # This is `None` if the optimizer is unknown.
     schedule: tuple[Schedule, int] | None = None  # This repeats its last `ScheduleApplied`, which may be lost.
+    stands_for: int = 0  # In a simulation, a small model gets the limits of one with this many parameters.
+
+    @property
+    def num_parameters(self) -> int:
+        """The number of trainable parameters from which the protocol derives its limits."""
+        return max(self.stands_for, self._num_own_parameters)
+
+    @property
+    def size_factor(self) -> float:
+        """The number of parameters that each of the model's own stands for, which is 1 in a real run."""
+        return max(self.stands_for / max(self._num_own_parameters, 1), 1.0)
+
+    @property
+    def _num_own_parameters(self) -> int:
+        return sum(math.prod(shape) for _, shape in self.shapes)
 
     @property
     def continues_checkpoint(self) -> bool:
@@ -229,6 +245,7 @@ class Progress(Stamped):
     is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
     phase_seconds: tuple[float, float, float] | None = None  # It has spent this long starting, training and finishing.
     expects_end: bool = False  # It estimates that all tokens are trained, and waits for `Stop` or `SetSchedule`.
+    copies_per_step: float = 0.0  # It can copy this many fragments from its accelerator. With 0, there is no limit.
 
 
 @dataclass(frozen=True, kw_only=True)

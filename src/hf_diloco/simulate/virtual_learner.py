@@ -6,6 +6,7 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Protocol, cast
 
 import torch
@@ -24,10 +25,12 @@ from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Recei
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.life_cycle import OVER
+from hf_diloco.protocol.learner.local_fragment import PendingUpdate
 from hf_diloco.protocol.learner.state import Operation, OperationKind
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.simulate.virtual_network import Agenda, Channel, Speed
+from hf_diloco.simulate.real_size import Costs
+from hf_diloco.simulate.virtual_network import Agenda, Channel, Speed, Worker
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _PREEMPTED = "preempted"
@@ -83,6 +86,11 @@ class _Connection:
 class _InlineExchange(Exchange):
     """An exchange whose background work is done by its caller."""
 
+    delay_encoding: Callable[[int, Callable[[], None]], None]  # takes the index of the fragment, and the work
+
+    def _encode(self, cut: PendingUpdate) -> None:
+        self.delay_encoding(cut.ask.fragment_index, partial(super()._encode, cut))
+
     def handle(self, event: LinkEvent, now: float) -> None:
         self._on_event(event, now)
         self.work()
@@ -110,6 +118,7 @@ class VirtualLearner:
         deliver: Callable[[VirtualLearner, ms.Message, Tensor | None], None],
         seed: int,
         uploads_base: bool,
+        costs: Costs | None = None,
     ) -> None:
         self.learner_id = learner_id
         self.hello = hello
@@ -124,6 +133,10 @@ class VirtualLearner:
         self._step_jitter = random.Random(f"steps {seed} {hello.incarnation}")
         self._link_jitter = random.Random(f"link {seed} {hello.incarnation}")
         self._exchange = _InlineExchange(learner_id, cast(LearnerLink, self), hello, Clock())
+        self._exchange.delay_encoding = self._delay_encoding
+        self._costs = costs or Costs()
+        self._background = Worker(agenda)
+        self.copy_seconds = 0.0  # in total, to and from the accelerator
         self.progress = self._exchange.progress
         self._schedule: Schedule | None = None  # set by the first `Welcome`
         self._batch: Spans = ()
@@ -156,8 +169,8 @@ class VirtualLearner:
 
     def connect(self) -> None:
         """Connect to the syncer."""
-        jitter = self._link_jitter
-        self.link = _Connection(Channel(jitter, is_upload=True), Channel(jitter, is_upload=False))
+        channel = partial(Channel, self._link_jitter, size_factor=self.hello.size_factor)
+        self.link = _Connection(channel(is_upload=True), channel(is_upload=False))
         self._handle(LinkUp(self.learner_id))
 
     def disconnect(self) -> None:
@@ -191,10 +204,32 @@ class VirtualLearner:
         """Return the size of the uploads that have not arrived."""
         return 0 if self.link is None else self.link.num_queued_bytes
 
+    # The background thread
+
+    def _size_of(self, fragment_index: int) -> int:
+        return self._exchange.fragments[fragment_index].num_parameters
+
+    def _delay_encoding(self, fragment_index: int, encode: Callable[[], None]) -> None:
+        def finish() -> None:
+            if self.is_alive:
+                encode()
+                self._wake()
+
+        if self._costs.coding:
+            self._background.submit(self._size_of(fragment_index) * (self._costs.copy + self._costs.coding), finish)
+        else:
+            encode()
+
     def _handle(self, event: LinkEvent) -> None:
+        seconds = 0.0
+        if isinstance(event, Received) and isinstance(event.message, ms.Publication) and self._exchange.fragments:
+            seconds = self._size_of(event.message.fragment_index) * self._costs.coding
+        self._background.submit(seconds, partial(self._process, event, self._agenda.now))
+
+    def _process(self, event: LinkEvent, arrived_at: float) -> None:
         if not self.is_alive:
             return
-        self._exchange.handle(event, self._agenda.now)
+        self._exchange.handle(event, arrived_at)
         if isinstance(self._exchange.fatal, LearnerRefusedError):
             self.exit()
         self._wake()
@@ -208,7 +243,8 @@ class VirtualLearner:
     def _wake(self) -> None:
         if self.is_alive and self._waits is not None:
             while self.progress.has_work:
-                self._boundary(steps=0, tokens=0)
+                if not self._boundary(steps=0, tokens=0):
+                    break  # the remaining reads wait until others are encoded
             self._waits()
 
     def _wait_for_start(self) -> None:
@@ -324,7 +360,8 @@ class VirtualLearner:
         self._boundary(steps=1, tokens=tokens)
         self._continue()
 
-    def _boundary(self, *, steps: int, tokens: int) -> None:
+    def _boundary(self, *, steps: int, tokens: int) -> bool:
+        """Run the operations that are due, and return whether there were any."""
         exchange = self._exchange
         planned = exchange.plan(1 << 30)
         replacement = None
@@ -337,6 +374,18 @@ class VirtualLearner:
             self.progress.clock.follow(replacement)
             exchange.record_schedule(replacement)
         exchange.work()
+        if steps:
+            self._charge_copies(planned)
+        return bool(planned)
+
+    def _charge_copies(self, operations: list[Operation]) -> None:
+        """Count the time of copies. Writes delay the next step, while reads run on a side stream."""
+        for operation in operations:
+            if not operation.kind.concerns_all:
+                seconds = self._size_of(operation.fragment_index) * self._costs.copy
+                self.copy_seconds += seconds
+                if operation.kind.has_payload:
+                    self.paused_seconds += seconds
 
     def _execute(self, operation: Operation) -> Snapshot | None:
         welcome = self.progress.welcome

@@ -42,13 +42,29 @@ class Agenda:
         return True
 
 
+class Worker:
+    """A thread in virtual time, which does one job after another."""
+
+    def __init__(self, agenda: Agenda) -> None:
+        self._agenda = agenda
+        self._busy_until = -math.inf
+
+    def submit(self, seconds: float, on_done: Callable[[], None] = lambda: None) -> None:
+        """Queue a job. If it takes no time and the worker is idle, it is done when this returns."""
+        if not seconds and self._busy_until < self._agenda.now:
+            on_done()
+            return
+        self._busy_until = max(self._busy_until, self._agenda.now) + seconds
+        self._agenda.at(self._busy_until, on_done)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Speed:
     """The step time and network connection of a simulated learner."""
 
     step_seconds: float = 1.0
     link_seconds: float = 0.1  # one-way latency, independent of message size
-    bytes_per_second: float = math.inf  # of payloads; divide it by n to simulate a model that is n times larger
+    bytes_per_second: float = math.inf  # of payloads, at the size that the model stands for
     upload_bytes_per_second: float | None = None  # if it differs from the download rate
     jitter: float = 0.0  # each step and transfer takes up to this fraction more or less time
 
@@ -66,7 +82,8 @@ class Speed:
 class Channel:
     """One direction of a connection. Payloads queue for its bandwidth, and other messages may overtake them."""
 
-    def __init__(self, generator: random.Random, *, is_upload: bool) -> None:
+    def __init__(self, generator: random.Random, *, is_upload: bool, size_factor: float = 1.0) -> None:
+        self._size_factor = size_factor
         self._generator = generator
         self._is_upload = is_upload
         self._busy_until = 0.0
@@ -79,5 +96,6 @@ class Channel:
             return max(self._busy_until, now) + speed.link_seconds
         upload_rate = speed.upload_bytes_per_second or speed.bytes_per_second
         rate = upload_rate if self._is_upload else speed.bytes_per_second
-        self._busy_until = max(self._busy_until, now) + speed.vary(payload.nbytes / rate, self._generator)
+        seconds = self._size_factor * payload.nbytes / rate
+        self._busy_until = max(self._busy_until, now) + speed.vary(seconds, self._generator)
         return self._busy_until + speed.link_seconds

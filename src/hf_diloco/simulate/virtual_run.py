@@ -1,6 +1,7 @@
 """Simulates a run in virtual time, using the code of the real syncer and learners.
 
-Only inner steps and message delivery advance the clock. Runs with the same arguments are bitwise identical.
+Inner steps and message delivery advance the clock, and so do copies and merges if the model stands for a real size.
+Runs with the same arguments are bitwise identical.
 """
 
 from __future__ import annotations
@@ -20,15 +21,17 @@ import hf_diloco
 from hf_diloco import timebase
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
+from hf_diloco.algorithm.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.link_policy import LinkPlan
+from hf_diloco.simulate.real_size import Costs, RealSize
 from hf_diloco.simulate.virtual_learner import Model as Model
 from hf_diloco.simulate.virtual_learner import VirtualLearner as VirtualLearner
-from hf_diloco.simulate.virtual_network import Agenda
+from hf_diloco.simulate.virtual_network import Agenda, Worker
 from hf_diloco.simulate.virtual_network import Speed as Speed
 from hf_diloco.simulate.virtual_syncer import VirtualSyncer
 from hf_diloco.storage.run_spec import RunSpec
@@ -48,6 +51,7 @@ class VirtualRun(Agenda):
         data: A dataset that the syncer distributes.
         uploads_base: Whether the initial parameters cross a learner's link. By default, the syncer has them at hand.
         start_seconds: When each learner starts. By default, all start at once.
+        stands_for: The size of a model on accelerators, whose limits and times the run takes.
 
     Attributes:
         syncer: The coordinator, with its ledgers of tokens and data.
@@ -68,6 +72,7 @@ class VirtualRun(Agenda):
         data: DataSpec | None = None,
         uploads_base: bool = False,
         start_seconds: Sequence[float] = (),
+        stands_for: RealSize | None = None,
     ) -> None:
         super().__init__()
         self.seed = seed
@@ -80,9 +85,17 @@ class VirtualRun(Agenda):
         self._learners: dict[int, VirtualLearner] = {}
         self._cut_until = [0.0] * len(models)
         self._hello = _hello(config, models, data)
+        self._costs = Costs()
+        self._merger = Worker(self)
+        if stands_for is not None:
+            self._hello = replace(self._hello, stands_for=int(stands_for.num_parameters))
+            orthogonalizes = len(models) > 1 and is_orthogonalized(config.merge, models[0].shapes, config.outer_boost)
+            self._costs = stands_for.costs(self._hello.size_factor, config.wire_format, orthogonalizes=orthogonalizes)
         self.run_spec = RunSpec.from_first(config, 0, self._hello)
         with self._simulating():
             self.syncer = VirtualSyncer(self.run_spec, cast(SyncerLinks, self), self._record)
+            if stands_for is not None:
+                self.syncer.delay_merge = self._delay_merge
             for learner_id, (model, speed) in enumerate(zip(models, speeds, strict=True)):
                 if start_seconds:
                     self.at(start_seconds[learner_id], partial(self._start, learner_id, model, speed))
@@ -105,6 +118,11 @@ class VirtualRun(Agenda):
     def link_plan(self) -> LinkPlan:
         """The formats and intervals that the run uses now."""
         return self.syncer.rounds.traffic.plan
+
+    @property
+    def mean_interval(self) -> float:
+        """The mean number of steps between two merges of a fragment so far."""
+        return self.syncer.outer_step * self.run_spec.layout.num_fragments / max(self.participants.total(), 1)
 
     def run(self, until: float = math.inf) -> None:
         """Run the simulation to completion, or until the given virtual time."""
@@ -155,7 +173,15 @@ class VirtualRun(Agenda):
         weights_digest = digest(model.read(self.run_spec.layout.fragments[0]))
         hello = replace(self._hello, incarnation=f"{learner_id}-{number}", weights_digest=weights_digest)
         self._learners[learner_id] = VirtualLearner(
-            self, learner_id, hello, model, speed, deliver=self.receive, seed=self.seed, uploads_base=self._uploads_base
+            self,
+            learner_id,
+            hello,
+            model,
+            speed,
+            deliver=self.receive,
+            seed=self.seed,
+            uploads_base=self._uploads_base,
+            costs=self._costs,
         )
         self.processes.append(self._learners[learner_id])
         self._connect(learner_id)
@@ -192,11 +218,23 @@ class VirtualRun(Agenda):
 
     def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
         """Handle a message that the syncer received from a learner."""
+        if isinstance(message, ms.Update) and message.steps:
+            self._merger.submit(self._size_of(message.fragment_index) * self._costs.update)
         if isinstance(message, ms.Hello):
             self.syncer.join(learner.learner_id, message, Admission())
         else:
             self.syncer.take(learner.learner_id, message, payload)
         self._after_event()
+
+    def _size_of(self, fragment_index: int) -> int:
+        return self.run_spec.layout.fragments[fragment_index].num_parameters
+
+    def _delay_merge(self, fragment_index: int, publish: Callable[[], None]) -> None:
+        def finish() -> None:
+            publish()
+            self._after_event()
+
+        self._merger.submit(self._size_of(fragment_index) * self._costs.merge, finish)
 
     def _after_event(self) -> None:
         self.syncer.finish_first_checkpoint(self.now)

@@ -7,8 +7,9 @@ import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from torch import Tensor
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
+from hf_diloco.storage import events
 from hf_diloco.storage.journal import Journal, Place
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
@@ -76,6 +78,9 @@ class _RecordingDetector(FaultDetector):
 class VirtualSyncer(RunCoordinator):
     """A coordinator without shards or a mirror. It writes its first and last checkpoints to a temporary directory."""
 
+    # If set, this takes the index of a merged fragment, and calls the function when the merge has taken its time.
+    delay_merge: Callable[[int, Callable[[], None]], None] | None = None
+
     def __init__(self, run_spec: RunSpec, links: SyncerLinks, record: Callable[..., object]) -> None:
         config = run_spec.config = replace(run_spec.config, syncer_shards=1, mirror=None)
         directory = RunDirectory(tempfile.mkdtemp(prefix="hf-diloco-virtual-"))
@@ -94,6 +99,17 @@ class VirtualSyncer(RunCoordinator):
         while self.initial_model.complete and not self.rounds.has_values:
             time.sleep(_CHECKPOINT_POLL_SECONDS)
             self.poll_checkpoints(now)
+
+    def _on_committed(self, merges: Iterable[events.Round]) -> None:
+        if self.delay_merge is None:
+            super()._on_committed(merges)
+            return
+        for merge in merges:
+            self.delay_merge(merge.fragment_index, partial(self._publish_merge, merge))
+
+    def _publish_merge(self, merge: events.Round) -> None:
+        super()._on_committed([merge])
+        self._perform(())
 
     def _may_checkpoint(self) -> bool:
         return False

@@ -55,7 +55,7 @@ class RunSpec:
                 "loop, max_steps in TrainingArguments, or --total-steps for `hf-diloco launch` or `hf-diloco "
                 "syncer`."
             )
-        layout = layout_of(config, dict(hello.shapes), hello.adapters)
+        layout = layout_of(config, dict(hello.shapes), hello.adapters, hello.size_factor)
         resolved = dataclasses.replace(
             config,
             num_fragments=layout.num_fragments,
@@ -166,7 +166,7 @@ class RunSpec:
             start_timeout_seconds=config.start_timeout_seconds,
             local_mix=config.local_mix,
             weight_decay_factor=config.weight_decay_factor,
-            probe_bytes=probe_bytes(self.layout.num_parameters),
+            probe_bytes=math.ceil(probe_bytes(self.hello.num_parameters) / self.hello.size_factor),
             legacy_decay=has_legacy_decay(config),
             save_every=config.save_every,
             data=plan,
@@ -189,7 +189,7 @@ class RunSpec:
 
 
 def layout_of(
-    config: SyncerConfig, shapes: Mapping[str, Sequence[int]], adapters: Sequence[str] = ()
+    config: SyncerConfig, shapes: Mapping[str, Sequence[int]], adapters: Sequence[str] = (), size_factor: float = 1.0
 ) -> FragmentLayout:
     """Split a model into fragments. The default fragment count is adjusted for small and very large models.
 
@@ -198,8 +198,8 @@ def layout_of(
     num_fragments = config.num_fragments
     if config.is_automatic("num_fragments"):
         if config.preset != "paper":
-            num_parameters = sum(math.prod(shape) for shape in shapes.values())
+            num_parameters = round(size_factor * sum(math.prod(shape) for shape in shapes.values()))
             num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
-        num_needed = max(config.syncer_shards, min_num_fragments(shapes.values()))
+        num_needed = max(config.syncer_shards, min_num_fragments(shapes.values(), size_factor))
         num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments, adapters=adapters)

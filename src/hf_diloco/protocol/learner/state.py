@@ -27,6 +27,7 @@ from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.life_cycle import AFTER_LOOP, STAGE_TRANSITIONS, Stage, StageEvent
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
@@ -123,11 +124,14 @@ class LearnerState:
         learner_id: Id of this learner.
         hello: Template for the first message of each connection. The global step and versions are filled in.
         clock: The learner's global step counter.
+        is_on_accelerator: Whether copies of the model's fragments are limited by a ``CopyBudget``.
     """
 
-    def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock) -> None:
+    def __init__(self, learner_id: int, hello: ms.Hello, clock: Clock, *, is_on_accelerator: bool = False) -> None:
         self._learner_id = learner_id
         self._hello = hello
+        self._is_on_accelerator = is_on_accelerator
+        self._copy_budget: CopyBudget | None = None
         self.clock = clock
         self.fragments: list[LocalFragment] = []
         self.link = LinkState()
@@ -196,6 +200,13 @@ class LearnerState:
         """Whether the learner has reached the step at which it must pause during a replay."""
         return self._pause_at_step is not None and self.counters.steps >= self._pause_at_step
 
+    def num_free_copies(self, *, has_lag: bool) -> int | None:
+        """Return how many reads may be planned now, if there is a limit. With ``has_lag``, they run a step later."""
+        if self._copy_budget is None:
+            return None
+        per_step = self._copy_budget.max_copies
+        return max(min(per_step, (1 + has_lag) * per_step - self.num_cuts), 0)
+
     def unmerged_steps(self) -> int:
         """Return the largest number of unmerged steps in any fragment."""
         return max((self.counters.steps - fragment.accounted_steps for fragment in self.fragments), default=0)
@@ -208,7 +219,8 @@ class LearnerState:
         """Return a progress message for the syncer."""
         report = self.counters.report(self.clock.global_step, finished=self.stage in AFTER_LOOP)
         accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
-        return replace(report, tokens_accounted=accounted)
+        copies_per_step = self._copy_budget.copies_per_step(report.step_seconds) if self._copy_budget else 0.0
+        return replace(report, tokens_accounted=accounted, copies_per_step=copies_per_step)
 
     def stamped(self, message: ms.Message, num_bytes: int, now: float) -> ms.Message:
         """Add the measurements of the link to a message that is about to be sent with ``num_bytes`` of payload."""
@@ -375,6 +387,8 @@ class LearnerState:
         if self.welcome is None or not self._holds_global_parameters or self.welcome.total_steps != message.total_steps:
             self._prioritize(OperationKind.WELCOME)  # all ranks need the run's settings
         self.welcome = message
+        if self._is_on_accelerator:
+            self._copy_budget = CopyBudget(self._hello.num_parameters, message.num_fragments, message.sync_every)
 
     def _on_checkpoint_ahead(self, message: ms.CheckpointAhead) -> None:
         self.is_checkpoint_ahead = True

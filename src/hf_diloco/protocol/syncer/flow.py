@@ -18,13 +18,13 @@ _MIN_WINDOW_BYTES = 192 << 20  # in fp32
 _MAX_JOIN_TRANSFERS = 4
 
 
-def min_num_fragments(shapes: Iterable[Sequence[int]]) -> int:
+def min_num_fragments(shapes: Iterable[Sequence[int]], size_factor: float = 1.0) -> int:
     """Return the minimum number of fragments so that none exceeds ``MAX_FRAGMENT_BYTES``, allowing 10% imbalance."""
-    return math.ceil(1.1 * _model_bytes(shapes) / MAX_FRAGMENT_BYTES)
+    return math.ceil(1.1 * _model_bytes(shapes, size_factor) / MAX_FRAGMENT_BYTES)
 
 
-def _model_bytes(shapes: Iterable[Sequence[int]]) -> int:
-    return 4 * sum(math.prod(shape) for shape in shapes)
+def _model_bytes(shapes: Iterable[Sequence[int]], size_factor: float) -> int:
+    return round(4 * size_factor * sum(math.prod(shape) for shape in shapes))
 
 
 class Flow:
@@ -35,9 +35,9 @@ class Flow:
         self._members = members
         self._min_window = _MIN_WINDOW_BYTES
 
-    def set_model(self, shapes: Iterable[Sequence[int]]) -> None:
-        """Set the flow control limits from the shapes of the model's trainable tensors."""
-        self._min_window = _MIN_WINDOW_BYTES * self._config.num_fragments // max(_model_bytes(shapes), 1)
+    def set_model(self, shapes: Iterable[Sequence[int]], size_factor: float = 1.0) -> None:
+        """Set the flow control limits from the shapes of the model's trainable tensors and ``Hello.size_factor``."""
+        self._min_window = _MIN_WINDOW_BYTES * self._config.num_fragments // max(_model_bytes(shapes, size_factor), 1)
 
     @property
     def _is_unlimited(self) -> bool:
@@ -51,13 +51,20 @@ class Flow:
         """Return the number of global updates that must be in flight to a learner to sustain the merge interval.
 
         This is the number of fragments that become due while the learner applies one update. It is at least the number
-        of syncer shards, so that all shards can send at the same time.
+        of syncer shards, so that all shards can send at the same time. A learner with an accelerator holds these
+        updates in pinned memory, so it gets as many as it can copy in that time, whatever the interval and its speed.
         """
+        config = self._config
+        per_step = member.copies_per_step or self._due_per_step(member)
+        num_steps = config.overlap_steps + member.apply_lag_steps
+        return max(round(num_steps * per_step), config.syncer_shards, 2)
+
+    def _due_per_step(self, member: Member) -> float:
+        """Return the number of fragments that become due in one step of a learner, after the early merges."""
         config = self._config
         pace_setter = self._members.pace_setter or member
         slowdown = min(max(member.step_seconds / pace_setter.step_seconds, 1.0), config.sync_every)
-        num_steps = (config.overlap_steps + member.apply_lag_steps) * slowdown
-        return max(round(num_steps * config.num_fragments / config.sync_every), config.syncer_shards, 2)
+        return slowdown * config.num_fragments / config.sync_every
 
     def _update_capacity(self, member: Member) -> int:
         """Return how many more updates the learner may send before it has to apply pending merges to free memory."""

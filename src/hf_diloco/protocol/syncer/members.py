@@ -102,6 +102,7 @@ class Member:
     global_step: int = 0
     steps: int = 0
     step_seconds: float = 1.0
+    copies_per_step: float = 0.0  # see Progress
     progressed_at: float | None = None  # when it last reported a new inner step
     alive_at: float = -math.inf  # when it last reported that it works, which it also does without steps
     is_hung: bool = False  # those reports have ceased; set by `syncer.learners.hangs`

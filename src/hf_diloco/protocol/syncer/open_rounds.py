@@ -27,6 +27,7 @@ from hf_diloco.protocol.messages import (
     Version,
 )
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.copy_pace import can_copy
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase
@@ -185,14 +186,15 @@ class OpenRounds:
         for index, queue in self._queues.items():
             if not queue[-1].is_open and queue[-1].answered.keys() - {one.learner_id for one in self._members.working}:
                 due.setdefault(index, current[index].outer_step)  # without that learner, the clock may stand still
-        if not due:
+        # This runs after every message, so it first tries what costs less than computing the limit.
+        opened = self.opened
+        if due.keys() <= opened.keys() or not self._are_links_free(awaited, 0, now):
             return
         present = self._members.present
         limit = self._flow.max_open_rounds()
         if not any(member.connection is Connection.LEAVING for member in present):
             limit = self._pace.most_open_rounds(self._members.pace_seconds, due.interval, limit)
         quorum = self._members.quorum()
-        opened = self.opened
         num_new = 0
         for fragment_index, outer_step in list(due.items()):
             if len(opened) + num_new >= limit:
@@ -202,7 +204,7 @@ class OpenRounds:
             is_early = not final and due.is_extra(current[fragment_index].outer_step, outer_step)
             if is_early and self._excludes_a_learner(fragment_index, awaited):
                 continue
-            if not self._are_links_free(awaited, num_new, now):
+            if num_new and not self._are_links_free(awaited, num_new, now):
                 return
             round = self._queues.get(fragment_index, [OpenRound(NO_ROUND, fragment_index)])[0]
             num_ready = sum(self._can_ask(member, fragment_index) for member in awaited)
@@ -229,6 +231,9 @@ class OpenRounds:
         """Return whether a round can open without its updates waiting in queues, or must open for a leaving learner."""
         if any(member.to_merge for member in awaited):
             return True
+        in_step = [member for member in awaited if self._traffic.copies.keeps_up(member) and self._keeps_pace(member)]
+        if not all(can_copy(member, num_planned) or member.num_late_requests for member in in_step):
+            return False
         return all(self._traffic.is_free(member, now, num_planned) or member.num_late_requests for member in awaited)
 
     def _can_ask(self, member: Member, fragment_index: int) -> bool:
@@ -266,6 +271,7 @@ class OpenRounds:
                 and self._can_ask(member, index)
                 and self._flow.may_ask(member, num_older_rounds + member.num_late_requests)
                 and self._traffic.is_free(member, now)
+                and (round.final or can_copy(member))
             ]
             if members:
                 ask = Ask(round=round.id, fragment_index=index, version=self._current[index])
@@ -278,6 +284,8 @@ class OpenRounds:
         if not member.can_help:
             return self._requests.probe(member, outer_step)
         if self._traffic.is_awaited(member) or member.upload_meter.is_probing or not self._traffic.is_free(member, now):
+            return []
+        if not can_copy(member):
             return []
         num_in_rounds = sum(member.learner_id in round.updates for queue in self._queues.values() for round in queue)
         if not self._flow.may_ask(member, len(member.requests) + num_in_rounds):

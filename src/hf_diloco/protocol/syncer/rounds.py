@@ -317,8 +317,8 @@ class Rounds:
         member.transition(Event.CONNECTS)
         member.linked_at = now
         member.apply_lag_steps = hello.apply_lag_steps
-        self._flow.set_model(shape for _, shape in hello.shapes)
-        self.traffic.set_model(shape for _, shape in hello.shapes)
+        self._flow.set_model((shape for _, shape in hello.shapes), hello.size_factor)
+        self.traffic.set_model((shape for _, shape in hello.shapes), hello.size_factor)
         if not hello.adapters:  # with more merges, the boost of an adapter would overshoot
             self._due.adapt(len(self.members.connected()), hello.training)
         member.upload_meter.reconnect()
@@ -361,6 +361,8 @@ class Rounds:
         member.global_step = max(member.global_step, message.global_step)
         if message.step_seconds > 0:
             member.step_seconds = message.step_seconds
+        if 0 <= message.copies_per_step <= len(self.current):
+            member.copies_per_step = message.copies_per_step
         if message.steps > member.steps:
             member.steps = message.steps
             member.tokens = message.tokens

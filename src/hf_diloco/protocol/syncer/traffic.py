@@ -9,10 +9,12 @@ from collections.abc import Iterable, Sequence
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.link_meter import NOISE_SECONDS
 from hf_diloco.protocol.messages import Message, Probe, Stamped
+from hf_diloco.protocol.syncer.copy_pace import CopyPace
 from hf_diloco.protocol.syncer.link_policy import (
     LinkPlan,
     LinkSteps,
     UploadPlan,
+    accepts_late_updates,
     allows_lagging,
     finest_format,
     plan_links,
@@ -38,17 +40,20 @@ class Traffic:
         self.plan = LinkPlan(config.wire_format, config.sync_every)
         self.step_seconds = 1.0
         self.min_interval = 0.0
+        self.copies = CopyPace(config)
         self._interval: float = config.sync_every  # at present
         self._config = config
         self._members = members
         self.model_bytes = 0  # in bf16
+        self._size_factor = 1.0
         self._links: dict[int, LinkSteps] = {}
         self._planned_for: object = None  # the arguments of the last `plan_links`
         self._refreshed_for: tuple[int, list[int]] | None = None  # the outer step and the pace candidates
 
-    def set_model(self, shapes: Iterable[Sequence[int]]) -> None:
-        """Set the size of the model from the shapes of its trainable tensors."""
+    def set_model(self, shapes: Iterable[Sequence[int]], size_factor: float = 1.0) -> None:
+        """Set the size of the model from the shapes of its trainable tensors and ``Hello.size_factor``."""
         self.model_bytes = 2 * sum(math.prod(shape) for shape in shapes)
+        self._size_factor = size_factor
 
     def record(self, member: Member, message: Message, now: float) -> None:
         """Record what the arrival of a message says about a learner's link."""
@@ -74,16 +79,19 @@ class Traffic:
         if (links, wanted_interval, idle) != self._planned_for:
             self._links = links
             self._planned_for = links, wanted_interval, idle
-            num_parameters = self.model_bytes // 2
+            num_parameters = round(self._size_factor * self.model_bytes / 2)
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle, num_parameters=num_parameters)
         for member in measured:
             # Discarded work is lost, so one stalled update counts only by its share of the whole model.
             share = member.upload_meter.num_full_transfers(len(member.fragments)) / len(member.fragments)
             speedup = self.upload_plan(member).needed_speedup
             member.is_too_slow = speedup is not None and (member.is_too_slow or speedup * share > 1)
+        well_linked = [one for one in self._members.pace_candidates if one.steps and self.upload_plan(one).is_awaited]
+        self.copies.refresh(well_linked, self.step_seconds, max(wanted_interval, self.plan.min_interval))
+        min_interval = max(self.plan.min_interval, self.copies.min_interval)
         if self._config.is_automatic("sync_every"):
-            self.min_interval = self.plan.min_interval
-        self._interval = max(wanted_interval, self.plan.min_interval)
+            self.min_interval = min_interval
+        self._interval = max(wanted_interval, min_interval)
 
     def _link_steps(self, member: Member) -> LinkSteps:
         upload = self.model_seconds(member.upload_meter.seconds_per_byte) / self.step_seconds
@@ -111,6 +119,8 @@ class Traffic:
         """Return whether a learner is asked when a round opens, as opposed to ahead of time."""
         if member.connection is Connection.LEAVING or not self._members.working:
             return member.can_help
+        if not self.copies.keeps_up(member) and accepts_late_updates(self._config):
+            return False
         return not member.upload_meter.is_probing and self.upload_plan(member).is_awaited
 
     def is_free(self, member: Member, now: float, num_planned: int = 0) -> bool:
