@@ -27,6 +27,7 @@ from torch import Tensor
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.model.adapters import adapter_parameter_names
+from hf_diloco.simulate.real_size import RealSize
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 MODELS = {"topics": "sentence-transformers/all-MiniLM-L6-v2", "lora": "HuggingFaceTB/SmolLM2-135M-Instruct"}
@@ -89,7 +90,8 @@ def measure_progress(kind: str, num_steps: int | None) -> float:
     learners = [HubLearner(kind, own) for own in rows.unbind(1)]
     initial = learners[0].held_out_loss()
     config = SyncerConfig(total_steps=task.num_steps, expected_learners=NUM_LEARNERS)
-    run = VirtualRun(config, learners, [Speed()] * NUM_LEARNERS)
+    size = RealSize(10**9).adapter(rank=16) if kind == "lora" else RealSize(10**9)
+    run = VirtualRun(config, learners, [Speed(bytes_per_second=10e9 / 8)] * NUM_LEARNERS, stands_for=size)
     run.run()
     for name, value in run.state.tensors().items():
         learners[0].weights[name].data.copy_(value)
@@ -98,6 +100,7 @@ def measure_progress(kind: str, num_steps: int | None) -> float:
     ours, theirs = learners[0].held_out_loss(), baseline.held_out_loss()
     progress = (initial - ours) / (initial - theirs)
     print(f"{kind}: from {initial:.3f} to {ours:.3f}, baseline {theirs:.3f}, progress {progress:.2f}", flush=True)
+    print(f"  mean interval: {run.mean_interval:.1f} steps", flush=True)
     return progress
 
 

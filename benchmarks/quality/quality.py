@@ -1,12 +1,15 @@
 """Compare hf-diloco with data-parallel training on the same tokens, for pre-training and post-training workloads.
 
     python benchmarks/quality/quality.py --report          # print the tables of the recorded results
-    python benchmarks/quality/quality.py --again --docs    # after changing a default; updates docs/quality.md
+    python benchmarks/quality/quality.py --docs            # run what is missing, then update docs/quality.md
+    python benchmarks/quality/quality.py --again --docs    # after changing a default; resume it without --again
     python benchmarks/quality/quality.py --only "^dpo M=8" --results new.jsonl
 
-Small models are trained on one thread in virtual time, using the real protocol, merge and wire formats. Each result is
-appended to a file, so that an interrupted command can be resumed. The defaults get the learning rate that is best for
-data-parallel training, or a tenth of it. The exit code is 1 if a row misses its target. Needs gcc and dict-gcide.
+Small models are trained on one thread in virtual time, using the real protocol, merge and wire formats. They stand for
+1 B parameters on accelerators, or for an adapter of such a model. Each result is stored at once, and every row gets one
+seed before any gets a second, so the command can be interrupted and resumed. Baselines are trained again if they began
+from another base model. The defaults get the learning rate that is best for data-parallel training, or a tenth of it.
+The exit code is 1 if a row misses its target. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
@@ -20,10 +23,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
-import torch
 from post_training import METHODS, Dpo
-from quality_results import PAGE, Results, loss_cells, loss_change, markdown, update_page, with_seeds_of
-from quality_runs import Result, Setup
+from quality_results import PAGE, Results, interval_cell, loss_cells, loss_change, markdown, update_page, with_seeds_of
+from quality_runs import Result, Setup, use_one_thread
 from quality_tasks import TASKS
 from size_plot import size_plot
 
@@ -158,6 +160,7 @@ def compare(results: Results, row: Row) -> tuple[dict[str, str], bool]:
         "hf-diloco": f"{_mean(ours, 'score'):.3f}",
         "Progress": f"{progress:.2f}",
         "Forgetting": f"{_mean(ours, 'forgetting'):.2f} ({forgetting:.2f})",
+        "Interval": interval_cell(ours),
         "Seeds": str(len(ours)),
     }
     max_progress = MAX_MARGIN if issubclass(METHODS[method], Dpo) else math.inf
@@ -187,9 +190,9 @@ def ablation_table(results: Results) -> str:
         without, theirs = row.runs(results)
         default = replace(row, setup=replace(row.baseline, data_parallel=False))
         complete = with_seeds_of(default.runs(results)[0], without)
-        if complete:
+        if complete and complete[0].is_outdated == without[0].is_outdated:
             outcomes = {"Default": _outcome(row, complete, theirs), "Changed": _outcome(row, without, theirs)}
-            lines.append({"Change and workload": row.label, **outcomes})
+            lines.append({"Change and workload": row.label, **outcomes, "Interval": interval_cell(without)})
     return markdown(lines)
 
 
@@ -229,14 +232,13 @@ def main() -> int:
     parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--report", action="store_true", help="do not train")
-    mode.add_argument("--again", action="store_true", help="replace the recorded runs, except for the baselines")
+    mode.add_argument("--again", action="store_true", help="replace the recorded runs of hf-diloco")
     options = parser.parse_args()
     results, rows = Results(options.results), select(options.only)
     if options.again:
         results.discard([row.setup for row in rows])
     if not options.report:
-        torch.set_num_threads(1)
-        torch.set_flush_denormal(True)
+        use_one_thread()
         run_missing(results, rows, options.seeds, searches=not options.no_search)
     rendered, ablation = tables(results), ablation_table(results)
     print(*rendered.values(), ablation, sep="\n\n")

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from quality_runs import Result, Setup, train
-from quality_tasks import TASKS
+from quality_tasks import TASKS, base_digest
 
 PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
 SEARCH_SEED = 0  # chooses learning rates and defaults, so the tables leave it out
@@ -25,20 +25,25 @@ class Results:
         self._all = [Result(**json.loads(line)) for line in path.read_text().splitlines()] if path.exists() else []
 
     def measure(self, setup: Setup, lr: float, seed: int) -> None:
-        """Train and record a run, unless it is recorded already."""
-        if any((run.setup, run.lr, run.seed) == (setup.name, lr, seed) for run in self._all):
+        """Train and record a run, unless it is recorded already. It replaces the runs that it is not comparable to."""
+        kept = [run for run in self._all if not _is_superseded(run, setup)]
+        if any((run.setup, run.lr, run.seed) == (setup.name, lr, seed) for run in kept):
             return
-        self._all.append(train(setup, lr, seed))
-        print(self._all[-1], flush=True)
-        with self._path.open("a") as file:
-            file.write(_line(self._all[-1]))
+        result = train(setup, lr, seed)
+        print(result, flush=True)
+        self._store([*kept, result])
         gc.collect()
 
     def discard(self, setups: list[Setup]) -> None:
         """Remove the runs of these setups from the file."""
         names = {setup.name for setup in setups}
-        self._all = [run for run in self._all if run.setup not in names]
-        self._path.write_text("".join(map(_line, self._all)))
+        self._store([run for run in self._all if run.setup not in names])
+
+    def _store(self, runs: list[Result]) -> None:
+        self._all = runs
+        unfinished = self._path.with_suffix(".unfinished")
+        unfinished.write_text("".join(map(_line, runs)))
+        unfinished.replace(self._path)
 
     def at(self, setup: Setup, lr: float) -> list[Result]:
         """Return the runs at a learning rate, except for that of the search."""
@@ -65,13 +70,31 @@ class Results:
             self.measure(setup, rates[0], SEARCH_SEED)
 
 
+def _is_superseded(run: Result, setup: Setup) -> bool:
+    """Return whether a new run of ``setup`` would have another base model or other limits than a recorded one.
+
+    The runs of the search are kept, because they only choose the learning rate.
+    """
+    if run.setup != setup.name or run.seed == SEARCH_SEED:
+        return False
+    return run.is_outdated or run.base_digest != base_digest(TASKS[setup.task])
+
+
 def _line(run: Result) -> str:
     return json.dumps({name: value for name, value in asdict(run).items() if value is not None}) + "\n"
 
 
 def with_seeds_of(runs: list[Result], others: list[Result]) -> list[Result]:
-    """Return the runs whose seed also occurs in ``others``."""
-    return [run for run in runs if run.seed in {other.seed for other in others}]
+    """Return the runs whose seed and base model also occur in ``others``."""
+    origins = {(other.seed, other.base_digest) for other in others}
+    return [run for run in runs if (run.seed, run.base_digest) in origins]
+
+
+def interval_cell(runs: list[Result]) -> str:
+    """Format the mean number of steps between two merges of a fragment."""
+    if any(run.is_outdated for run in runs):
+        return "(0.7.0)"
+    return f"{statistics.mean(run.mean_interval for run in runs):.1f}"
 
 
 def mean_loss(runs: list[Result]) -> float:
@@ -90,6 +113,7 @@ def loss_cells(runs: list[Result], baseline: list[Result]) -> dict[str, str]:
         "Baseline": f"{mean_loss(baseline):.3f}",
         "Loss": f"{mean_loss(runs):.3f}",
         "Change": f"{100 * loss_change(runs, baseline):+.1f} %",
+        "Interval": interval_cell(runs),
         "Seeds": str(len(runs)),
     }
 

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import json
-import math
+import os
 import time
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from post_training import METHODS
-from quality_tasks import TASKS, Learner, batches
-from torch import Tensor
+import torch
+from post_training import METHODS, Lora
+from quality_tasks import TASKS, Learner, base_digest, batches
 
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
-from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.message_json import to_wire
-from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
+from hf_diloco.simulate.real_size import RealSize
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 _ABSENCE_BEGINS_SECONDS = 150
 _NUM_SHIFTS = 4  # of a learner that is present half of the time
@@ -39,8 +37,9 @@ class Setup:
     settings: dict[str, Any] = field(default_factory=dict)  # of the syncer
     data_parallel: bool = False
     step_seconds: tuple[float, ...] = ()  # per learner; default: one second each
+    num_parameters: int = 10**9  # that the model stands for
     link_seconds: float = 0.1
-    bytes_per_second: float = math.inf
+    bytes_per_second: float = 10e9 / 8
     jitter: float = 0.0
     time_scale: float = 1.0  # multiplies the duration of every step and transfer
     num_part_time: int = 0  # learners that are killed repeatedly, and are down half of the time
@@ -55,6 +54,7 @@ class Setup:
         words += [f"{name}={value}" for name, value in sorted(self.settings.items())]
         words += [":".join(f"{seconds:g}" for seconds in self.step_seconds)] if self.step_seconds else []
         for name in (
+            "num_parameters",
             "link_seconds",
             "bytes_per_second",
             "jitter",
@@ -67,6 +67,13 @@ class Setup:
             if getattr(self, name) != getattr(Setup, name):
                 words.append(f"{name}={getattr(self, name)}")
         return " ".join(words)
+
+    @property
+    def size(self) -> RealSize:
+        """The size that the trainable weights stand for."""
+        task, whole = TASKS[self.task], RealSize(self.num_parameters)
+        has_adapter = task.post_training is not None and issubclass(METHODS[task.post_training], Lora)
+        return whole.adapter(task.lora_rank) if has_adapter else whole
 
     @property
     def speeds(self) -> list[Speed]:
@@ -94,29 +101,24 @@ class Result:
     initial_score: float | None = None  # a post-training task's own measure
     score: float | None = None
     forgetting: float | None = None  # the rise in the loss on the pre-training text
-    payload_bytes: int | None = None
-    message_bytes: int | None = None
+    base_digest: str | None = None  # of the model that was post-trained
     learners_per_merge: float | None = None
     best_loss_before: float | None = None  # of the learners' models at the end of an absence
+    mean_interval: float | None = None  # steps between two merges of a fragment
+    copy_share: float | None = None  # of the time, for which the busiest learner copies to or from its accelerator
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether release 0.7.0 measured this run of hf-diloco, without the limits of a real size."""
+        return self.learners_per_merge is not None and self.mean_interval is None
 
 
-class MeteredRun(VirtualRun):
-    """A `VirtualRun` that counts the bytes sent and received by all learners, including the initial parameters."""
-
-    payload_bytes = 0
-    message_bytes = 0  # the JSON of protocol messages, which does not grow with the model
-
-    def receive(self, learner: VirtualLearner, message: ms.Message, payload: Tensor | None) -> None:
-        self._count(message, payload, 1)
-        super().receive(learner, message, payload)
-
-    def send(self, learner_ids: list[int], message: ms.Message, payload: Tensor | None = None) -> None:
-        self._count(message, payload, len(learner_ids))
-        super().send(learner_ids, message, payload)
-
-    def _count(self, message: ms.Message, payload: Tensor | None, num_copies: int) -> None:
-        self.message_bytes += num_copies * len(json.dumps(to_wire(message)))
-        self.payload_bytes += 0 if payload is None else num_copies * payload.nbytes
+def use_one_thread() -> None:
+    """Set up this process for many merges of small fragments, which gain from the kernels but not from threads."""
+    os.environ.setdefault("HF_DILOCO_KERNELS", "always")
+    os.environ.update(HF_DILOCO_SYNCER_THREADS="1", HF_DILOCO_LEARNER_THREADS="1")
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
 
 
 def train(setup: Setup, lr: float, seed: int) -> Result:
@@ -138,6 +140,7 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     measured = {}
     if task.post_training:
         measured["initial_score"] = round(first.score(), 5)
+        measured["base_digest"] = base_digest(task)
         base_loss = first.pretraining_loss()
     if setup.data_parallel:
         first.train_alone()
@@ -158,7 +161,7 @@ def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], see
         late.forget()  # for the warm-up of a learner without optimizer state
     if not setup.declares_adapters:
         learners[0].adapters = ()
-    run = MeteredRun(config, learners, setup.speeds, seed=seed, start_seconds=start_seconds)
+    run = VirtualRun(config, learners, setup.speeds, seed=seed, start_seconds=start_seconds, stands_for=setup.size)
     shift_seconds = config.total_steps / (2 * _NUM_SHIFTS)
     for learner_id in range(setup.num_part_time):
         for shift in range(_NUM_SHIFTS):
@@ -171,10 +174,10 @@ def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], see
     for name, value in run.state.tensors().items():
         learners[0].weights[name].data.copy_(value)
     return {
-        "payload_bytes": run.payload_bytes,
-        "message_bytes": run.message_bytes,
         "learners_per_merge": round(sum(run.participants.elements()) / run.participants.total(), 2),
         "best_loss_before": best_loss_before,
+        "mean_interval": round(run.mean_interval, 2),
+        "copy_share": round(max(process.copy_seconds for process in run.processes) / run.now, 4),
     }
 
 

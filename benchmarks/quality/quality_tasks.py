@@ -23,6 +23,7 @@ from tokenizers import ByteLevelBPETokenizer
 from torch import Tensor, nn
 
 from hf_diloco.algorithm.clipping import CombinedClipping
+from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.learner.warm_up import warm_up
 from hf_diloco.protocol.schedule import Schedule
@@ -118,6 +119,13 @@ def build_model(task: Task, seed: int) -> nn.Module:
     if task.num_experts == 1:
         return transformers.LlamaForCausalLM(transformers.LlamaConfig(**settings))
     return transformers.MixtralForCausalLM(transformers.MixtralConfig(num_local_experts=task.num_experts, **settings))
+
+
+def base_digest(task: Task) -> str | None:
+    """Identify the model that a task post-trains. Each checkout trains its own, and processors round differently."""
+    if not task.post_training:
+        return None
+    return digest(nn.utils.parameters_to_vector(_trained_model(TASKS[task.base]).parameters()).detach())
 
 
 @cache

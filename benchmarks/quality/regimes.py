@@ -11,24 +11,28 @@ can be resumed. The merge rule was chosen on other seeds than the default one. N
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import statistics
 from dataclasses import replace
 from pathlib import Path
 
-import torch
 from quality_results import Results, loss_cells, markdown, update_page, with_seeds_of
-from quality_runs import Absence, Setup
+from quality_runs import Absence, Setup, use_one_thread
 
 RESULTS = Path(__file__).with_name("regimes_results.jsonl")
 PAGE = Path(__file__).with_name("README.md")
 LEARNING_RATE = 2e-3
-EQUAL = Setup("short", settings={"num_fragments": 4})
+EQUAL = Setup("short")
 FOUR = replace(EQUAL, step_seconds=(1, 1.03, 1.1, 1.2), jitter=0.05)
 TWO = replace(EQUAL, num_learners=2)
-IMPATIENT = replace(EQUAL, step_seconds=(60, 62, 66, 72), settings=EQUAL.settings | {"max_grace_seconds": 10})
+IMPATIENT = replace(EQUAL, step_seconds=(60, 62, 66, 72), settings={"max_grace_seconds": 10})
 DATA_PARALLEL = Setup("short", data_parallel=True)
+
+
+def _with_slower_learner(slowdown: int, num_parameters: int) -> tuple[Setup, Setup]:
+    two = replace(TWO, num_parameters=num_parameters)
+    return replace(two, num_learners=3, step_seconds=(1, 1, slowdown)), two
+
 
 # Each row of each table has a run, and the run that it is compared with.
 COMPARISONS = {
@@ -38,11 +42,14 @@ COMPARISONS = {
         "Steps of 60 to 72 s, `--max-grace-seconds 10`": (IMPATIENT, DATA_PARALLEL),
         "Messages take 3 steps each way": (replace(EQUAL, link_seconds=3), DATA_PARALLEL),
         "Messages take 12 steps each way": (replace(EQUAL, link_seconds=12), DATA_PARALLEL),
-        "Sending the model takes 12 steps": (replace(FOUR, bytes_per_second=20_000), DATA_PARALLEL),
+        "Sending the model takes 12 steps": (replace(FOUR, bytes_per_second=2e9 / 12), DATA_PARALLEL),
     },
     "slow": {
-        "2 that are 2 times slower": (replace(EQUAL, step_seconds=(1, 1, 2, 2)), TWO),
-        "2 that are 4 times slower": (replace(EQUAL, step_seconds=(1, 1, 4, 4)), TWO),
+        **{
+            f"1 that is {slowdown} times slower, {billions} B": _with_slower_learner(slowdown, billions * 10**9)
+            for billions in (1, 8)
+            for slowdown in (2, 4, 10)
+        },
         "6 that are 8 times slower": (replace(EQUAL, num_learners=8, step_seconds=(1, 1, *[8] * 6)), TWO),
         "2 that are present half of the time": (replace(EQUAL, num_part_time=2), TWO),
     },
@@ -95,9 +102,7 @@ def main() -> None:
     options = parser.parse_args()
     results = Results(options.results)
     if not options.report:
-        os.environ.setdefault("HF_DILOCO_KERNELS", "always")  # these runs have enough merges to repay the compilation
-        torch.set_num_threads(1)
-        torch.set_flush_denormal(True)
+        use_one_thread()
         run_missing(results, options.only, options.seeds)
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
