@@ -4,6 +4,11 @@
     carry (the default)      θ ← θ + (Θ̂ - anchor) + Δ      Δ is the learner's own update, if the merge includes it
 
 The anchor is the last Θ̂ that the learner applied. `carry` keeps the steps that are not merged yet.
+
+With `overwrite`, a restart of the syncer also discards the learners' unmerged steps. With `carry`, progress is
+discarded only if it is still unmerged 4H steps after the syncer requested it.
+
+With `overwrite`, updates more than one version old are rejected, and in the final rounds all outdated ones.
 """
 
 from __future__ import annotations

@@ -118,6 +118,10 @@ def chaos(
 
     SCRIPT must start from scratch and train for longer than --minutes. Network faults isolate each learner in a network
     namespace, which requires root or unprivileged user namespaces. Download models and datasets beforehand.
+
+    The targets of kill and stop are learner, rank, syncer and shard. kill also takes syncer+learner, everything, and
+    the RPC helpers listener, rpc_server and rpc_client. stop:rank is used only if --kinds names it. Network faults are
+    not available with shards.
     """
     from hf_diloco.chaos.report import comparison, render
 

@@ -43,6 +43,13 @@ def guard(
     forwards SIGTERM, Ctrl-C and SIGHUP as SIGTERM, waits for the learner to send its updates and save, and then kills
     any remaining processes. Exits with the exit code of COMMAND, with CODE after a graceful stop, or with 137 if the
     learner was killed before it had saved.
+
+    With PyTorch 2.6, `torchrun` kills its ranks 30 s after SIGTERM, even if you have set a longer notice. DataLoader
+    workers that use `spawn` or `forkserver` die if the whole process group receives SIGTERM. Signal only the training
+    process or the guard.
+
+    The exit code is also 137 if the learner hung, 143 if a signal interrupted the script after its training, and always
+    0 after `hf-diloco stop`.
     """
     if shutil.which(command[0]) is None:
         raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")

@@ -102,6 +102,9 @@ def plan(
 
     It predicts the wire formats and the merge interval that the run will choose, and recommends a number of syncer
     shards. Pass --job-steps to compare the time of the whole job with that of one machine.
+
+    The estimates assume equal links. With unequal ones, the syncer needs up to 4 more bytes of memory per trainable
+    parameter. A mirror needs disk space for up to three more checkpoints.
     """
     from hf_diloco.kernels import num_cores  # these load torch, which takes seconds
     from hf_diloco.model.shapes import trained_shapes

@@ -49,6 +49,14 @@ def replay(
     Merges, failures and late joins happen as recorded, so the model is bitwise identical. If a merge differs, the
     command reports it and exits with code 1. Trainer's output_dir is redirected to `outputs` in the new run directory,
     and Trainer uploads nothing to the Hub.
+
+    If the learners started from checkpoints, first copy that of each learner N to `outputs/learner-N/` in a new
+    directory, and pass that directory as --run-dir.
+
+    A replay cannot reproduce a branch, learners with several ranks, or a run in which a learner discarded progress that
+    had stayed unmerged for too long. It covers only the training before a rollback, a change of length, a loss of saved
+    merges, or the merge of steps from a learner's checkpoint. It leaves out the evaluations of --eval-every, so later
+    steps can differ if those drew random numbers.
     """
     command = training_command(script_command(script, script_args, module))
     source = RunDirectory(recorded, create=False)

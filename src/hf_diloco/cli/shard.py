@@ -55,6 +55,13 @@ def shard(
     The shard registers with the coordinator, which passes its address on to the learners. It exits when the run
     finishes. After a failure, run the same command again to recover without losing any merges. To stop a run, stop the
     coordinator first, because it collects the model from the shards.
+
+    The coordinator then saves a complete checkpoint of up to 12 bytes per parameter. After such a stop, or in a restore
+    from the mirror, you can change --syncer-shards. To export a model during the run, first copy the directory of each
+    shard K to RUN_DIR/shards/K.
+
+    While a shard is down, its fragments are not merged and no learner can join. If its directory is lost, restore the
+    run from its mirror, or roll back to the complete checkpoint of the last stop.
     """
     address = split_address(coordinator, name="the coordinator's address")
     listen_address = split_address(listen, name="--listen", any_port=True) if listen else None

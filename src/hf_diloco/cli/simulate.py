@@ -61,6 +61,16 @@ def simulate(
 
     Goodput is useful training throughput as a fraction of what the same machines achieve without failures or waiting.
     Uptime is the fraction of time in which any learner trains. Results are the mean ± standard error over the seeds.
+
+    Failures are assumed to be independent, and repair times exponential. The steps that a job repeats after it restarts
+    from a checkpoint are left out, so a real restart costs more.
+
+    After a failure, data-parallel training restarts the whole job with a spare slice, whereas its elastic variant
+    pauses briefly and continues without the slice. In synchronous DiLoCo, learners wait for each other and for the
+    network at each merge. In streaming DiLoCo, a learner waits only if it is more than --overlap-steps ahead of
+    another.
+
+    To see what the failures would do to your model's loss, give the directory of --tape to `hf-diloco replay`.
     """
     _check_output(plot, as_json and as_csv)
     wanted = [method.strip() for method in methods.split(",")]

@@ -8,6 +8,9 @@
 | ``pool`` | Runs tasks on threads |
 
 Nothing is imported or compiled until a process handles a large fragment.
+
+Processes with and without the kernels can take part in one run. The syncer's results differ by rounding, so the event
+tape records which implementation it used.
 """
 
 from __future__ import annotations

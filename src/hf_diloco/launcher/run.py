@@ -44,6 +44,9 @@ class Run:
     Arguments that are not described below, such as `num_learners` and `run_dir`, have the meaning and the default of
     the `hf-diloco launch` option of the same name.
 
+    As with `hf-diloco launch`, a learner setting is taken from the first of these that has it: an argument, `env`, the
+    `HF_DILOCO_*` variables of this process, and the `diloco_config` section.
+
     Example:
         ```python
         from hf_diloco import Run

@@ -1,4 +1,7 @@
-"""Warm up the learning rate when a learner joins mid-run without optimizer state."""
+"""Warm up the learning rate when a learner joins mid-run without optimizer state.
+
+The logs and the status show the rate without this warm-up.
+"""
 
 from __future__ import annotations
 

@@ -33,4 +33,6 @@ over more streams.
 - Speed test of `doctor`: 144 MiB and 60 s per stream, after authentication
 - Additional private memory per RPC process: 1 GiB more than the helper process uses at startup. Memory that it
   shares with other processes is not counted.
+
+A process also falls silent while one long call holds the GIL. It reconnects when it can run again.
 """

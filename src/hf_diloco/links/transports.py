@@ -3,6 +3,9 @@
 Each helper process of the RPC transport tests RPC when it starts. RPC counts as not working if that test fails, or
 if the start takes more than 120 s. With the default `--transport auto`, the direct transport is then used instead.
 If a restarted helper process of the syncer fails the test, the syncer stops offering RPC and tries again every 30 s.
+
+A syncer always accepts the direct transport. On the syncer's own host, `rpc` bypasses that port, so use `direct` to
+test a relay on one machine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Validate the parallelism layout of a learner, and detect ranks that train on the same batch."""
+"""Validate the parallelism layout of a learner, and detect ranks that train on the same batch.
+
+Parameters can be DTensors that are sharded on any dimension, including packed projections. The tokens of a
+tensor-parallel group count once. The export equals what `save_pretrained` writes.
+
+These layouts are refused:
+
+- Pipeline stages, because no rank has all parameters.
+- Sequence parallelism in an Accelerate loop, with a custom dataloader, or without data distribution, because
+  DeepSpeed's dataloader reads ahead of the optimizer steps.
+- Shards in ordinary tensors, as in DeepSpeed's AutoTP and MoE or older Transformers releases, because their positions
+  in the whole tensor are unknown.
+- FSDP2 over a dimension that is packed for tensor parallelism, because PyTorch reorders its rows when it gathers them.
+"""
 
 from __future__ import annotations
 

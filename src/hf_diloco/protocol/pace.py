@@ -1,4 +1,8 @@
-"""Timing utilities: the learner's step counter, the grace window (Eq. 3 of the paper) and moving averages."""
+"""Timing utilities: the learner's step counter, the grace window (Eq. 3 of the paper) and moving averages.
+
+By default, the grace window is limited to about 2H steps. A fixed limit must stay above the step time, because learners
+that merge one by one learn much more slowly.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A learner describes its optimizer in a :class:`TrainingSpec` when it joins. The syncer answers with a :class:`Schedule`,
 and replaces it whenever it is outdated. Runs store both by the order of their fields, so new fields go last.
+
+After a rollback, a branch or a change of length, the first learner to start sets the optimizer settings again.
 """
 
 from __future__ import annotations

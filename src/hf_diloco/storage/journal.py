@@ -6,6 +6,8 @@ tape, so partial writes can be detected. Replaying the journal on the latest che
 A new journal file is started at each checkpoint and named after it. The files of the last two checkpoints are kept, so
 that the run can still be recovered if the latest checkpoint is damaged. Learners that are several versions behind also
 catch up from the journal, so older files are kept for as long as that is cheaper than downloading the parameters.
+
+The journal restores neither the outer momentum nor the rounding error of the last download.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""The length of a run."""
+"""The length of a run.
+
+In a run by steps, those that the fastest learner loses in a crash or a reset still use up the schedule. In a run by
+tokens, lost work is trained again, unless it is lost after the last step. The tokens of a learner that was cut off
+count gradually, so a late return can exceed the budget.
+
+The last step of a learner in a run by tokens is an estimate during an outage. The learner continues if the syncer then
+finds that tokens are missing.
+"""
 
 from __future__ import annotations
 

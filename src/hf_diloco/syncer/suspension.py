@@ -1,4 +1,8 @@
-"""Carries out ``hf-diloco stop``: the learners merge their steps and leave before the syncer stops."""
+"""Carries out ``hf-diloco stop``: the learners merge their steps and leave before the syncer stops.
+
+A learner that is offline during the stop keeps training. The resumed run continues from its own step, not from that
+learner's.
+"""
 
 from __future__ import annotations
 

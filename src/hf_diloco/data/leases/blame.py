@@ -1,6 +1,10 @@
 """Attributes the failures of learners to the data that they were using, and arranges trials of that data.
 
 The verdicts are stored in each dataset's :class:`~hf_diloco.data.leases.quarantine.Quarantine`.
+
+Confirming a bad file takes a second learner's attempt. A batch that cannot be loaded costs one crash, or two with
+several ranks. One that fails in the training step costs three crashes, or more if learners often fail for other
+reasons. One that makes the parameters NaN or infinite costs three resets.
 """
 
 from __future__ import annotations

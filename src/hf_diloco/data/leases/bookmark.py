@@ -2,6 +2,8 @@
 
 A bookmark is two lines of text. The first holds the trained positions. The second says which file each position belongs
 to, so the new run may have other files and sources. It is long and rarely changes, so the syncer sends it separately.
+
+The new run needs the same seed, and repeats the data of about two merge intervals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Statistics on how much of each dataset a run has trained on."""
+"""Statistics on how much of each dataset a run has trained on.
+
+With packing, an example is one packed row. If the batches vary in size, or a stream makes its own, it is one whole
+batch. If learners find different examples at the same position, the status says that coverage is unknown.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Learner-side state machine that requests training data from the syncer and reports the data used by each step."""
+"""Learner-side state machine that requests training data from the syncer and reports the data used by each step.
+
+A learner that loses its connection keeps training, first on its leases and then on spare positions that it was given in
+advance. When it returns, it skips the data that the others have taken.
+"""
 
 from __future__ import annotations
 

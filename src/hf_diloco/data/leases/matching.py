@@ -1,4 +1,12 @@
-"""Recognizes the sources of a learner's stream among those that a run already knows, by the files they share."""
+"""Recognizes the sources of a learner's stream among those that a run already knows, by the files they share.
+
+A source is recognized by its files, and keeps its position even if it is dropped and added again. New files are read at
+the end of their source's current pass. A file that moves to another source is read again from its start.
+
+A local file is recognized by its base name and size, and by its content where those are ambiguous, so machines may
+mount the corpus in different places. A remote file is recognized by its URL. Local and remote copies of a corpus
+therefore count as different datasets.
+"""
 
 from __future__ import annotations
 

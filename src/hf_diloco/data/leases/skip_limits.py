@@ -1,4 +1,8 @@
-"""Decides whether a run has lost too much of its data to continue."""
+"""Decides whether a run has lost too much of its data to continue.
+
+If both limits are set, the run stops when either is exceeded. Bad rows that have stopped a run no longer count toward
+the fraction, but still count toward `max_quarantined`.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
 """Excludes confirmed bad data from training, and gives unreadable files another chance after a resume.
 
 A file is identified by its source and key, never by its name: after ``reshard()``, many parts have the same name.
+
+A local file whose size has changed counts as a new file, and is read from its start.
+
+With a large `gradient_accumulation_steps`, up to a quarter of the step is skipped with the bad batch. A skipped batch
+is not remembered for later epochs, so the search is repeated when the bad example comes up again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Partitions a PyTorch ``IterableDataset``, by the position or by the content of its examples."""
+"""Partitions a PyTorch ``IterableDataset``, by the position or by the content of its examples.
+
+With `by_content=True`, the ranks of a learner get only roughly equal numbers of examples. An epoch ends when the first
+rank runs out. The others leave out their remaining examples, which coverage does not count as unread.
+"""
 
 from __future__ import annotations
 

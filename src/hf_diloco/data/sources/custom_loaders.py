@@ -1,4 +1,8 @@
-"""Data distribution for dataloaders with a custom sampler and for arbitrary iterables of batches."""
+"""Data distribution for dataloaders with a custom sampler and for arbitrary iterables of batches.
+
+Accelerate's `use_stateful_dataloader=True` and torchdata's `StatefulDataLoader` need no change. The position in the
+data comes from the syncer, so the loader's own `state_dict()` always describes the start of the data.
+"""
 
 from __future__ import annotations
 

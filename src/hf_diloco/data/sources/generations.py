@@ -3,6 +3,8 @@
 Such a sampler takes a few prompts, copies each of them to fill a batch, and repeats that batch. We call those batches a
 *generation*. Its shape depends on the learner's batch size and accumulation, but the order of the prompts does not. A
 run therefore gives each prompt ``DataSpec.num_copies`` consecutive positions, and each learner makes its own copies.
+
+If too few prompts are left for a learner's generation batch, it repeats them within that batch.
 """
 
 from __future__ import annotations

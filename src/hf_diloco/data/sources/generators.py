@@ -1,4 +1,8 @@
-"""Reads and changes the random number generators of Python, NumPy and PyTorch in place."""
+"""Reads and changes the random number generators of Python, NumPy and PyTorch in place.
+
+Each learner process reseeds the global generators and, if the data is distributed, those that are attributes of the
+dataset. A generator that is stored elsewhere or created on first use keeps its seed.
+"""
 
 from __future__ import annotations
 

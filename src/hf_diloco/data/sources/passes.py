@@ -2,6 +2,10 @@
 
 A learner does not read its epochs one after the other. It may join in a later epoch, leave the end of an epoch to
 others, or go back for the examples of a failed learner. It must still find the same order as all other learners.
+
+A restarted learner reads such a stream again from the start of the epoch, and shows its progress if that takes long. If
+the stream carries a cursor or a generator over from one pass to the next, it reads all earlier epochs too. To avoid
+this, give the dataset a `set_epoch` method, and compute the order from the epoch number.
 """
 
 from __future__ import annotations

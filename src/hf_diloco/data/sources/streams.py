@@ -1,4 +1,7 @@
-"""Describes a stream of examples: its fingerprint, its files, and any repetition of its examples."""
+"""Describes a stream of examples: its fingerprint, its files, and any repetition of its examples.
+
+A ``split_dataset_by_node`` is kept if its rank or world size is not the learner's, or if ``skip`` or ``take`` follows.
+"""
 
 from __future__ import annotations
 

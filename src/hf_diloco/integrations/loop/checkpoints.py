@@ -1,4 +1,10 @@
-"""Makes ``accelerator.save_state`` and ``accelerator.load_state`` use a separate subdirectory for each learner."""
+"""Makes ``accelerator.save_state`` and ``accelerator.load_state`` use a separate subdirectory for each learner.
+
+A preempted learner saves one more checkpoint if it can derive a name that the script will find. That works with
+`automatic_checkpoint_naming`, and after a checkpoint with a name such as `step_500` or `latest`. It does not work after
+`epoch_2`, or if the script adds files of its own to its checkpoints. Without a name, a preempted learner saves nothing,
+and an evicted one saves to `hf-diloco-rescued` in the accelerator's `project_dir` or the working directory.
+"""
 
 from __future__ import annotations
 

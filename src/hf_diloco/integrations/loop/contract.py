@@ -1,6 +1,9 @@
 """Compares what an attached loop does with the plan of its run, and stops the loop at the first contradiction.
 
 ``docs/accelerate.md`` states the contract. A new shape of loop that the run cannot follow gets a rule here.
+
+Without a scheduler, a script that ends too soon is treated as a learner that stopped early. A script may restore its
+scheduler's state itself, if it steps the scheduler after each optimizer step and the schedule covers the whole run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Connects a training loop to a run. Used by the ``DiLoCo`` context manager, ``AttachedLoop`` and ``ForeignLoop``."""
+"""Connects a training loop to a run. Used by the ``DiLoCo`` context manager, ``AttachedLoop`` and ``ForeignLoop``.
+
+``DiLoCo.step`` does not count an optimizer step that fp16 loss scaling has skipped.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Separates the ``save_state`` checkpoints of learners that save to the same path.
 
 Each learner saves its state to ``PATH/learner-N-state``, and can restart from the state of any learner.
+
+``load_state`` also accepts a checkpoint that was saved without hf-diloco, as long as the batch size per device has not
+changed since that save. If you start a new run from checkpoints, the weights of the first learner that connects become
+the initial global model.
 """
 
 from __future__ import annotations

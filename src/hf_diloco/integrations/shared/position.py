@@ -3,6 +3,9 @@
 A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key``, the ``from_step`` at
 which it first joined and, if the data is distributed, ``position`` and ``bookmark``. One from plain training has
 ``global_step``, and either ``epochs_done`` or ``num_ranks``. ``work`` is described in ``learner.work_record``.
+
+A learner that has already loaded an undone checkpoint clears its optimizer's state, if the optimizer is from
+`torch.optim`.
 """
 
 from __future__ import annotations

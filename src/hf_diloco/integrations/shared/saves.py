@@ -1,4 +1,9 @@
-"""Patches ``save_pretrained`` so that a learner cannot overwrite the global model with its local one."""
+"""Patches ``save_pretrained`` so that a learner cannot overwrite the global model with its local one.
+
+If several learners call `save_model(path)` or `save_pretrained(path)` with the same path, the best global model takes
+precedence, then the final one, and then the latest local one. A model of lower rank is saved to `path/learner-N`
+instead. Files that the script writes with `open` or `torch.save` have no such protection.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Runs a Trainer's evaluation on the global parameters, so that the best checkpoint is not a learner's local model."""
+"""Runs a Trainer's evaluation on the global parameters, so that the best checkpoint is not a learner's local model.
+
+The checkpoint after an evaluation of the global model also holds that model, unless it has not changed, as during an
+outage.
+
+The evaluated model lacks the steps that have not been merged yet. If the learner has received no merged weights between
+two evaluations, both evaluations give the same score. `EarlyStoppingCallback` does not count the second one against its
+patience.
+"""
 
 from __future__ import annotations
 

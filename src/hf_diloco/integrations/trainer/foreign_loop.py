@@ -1,4 +1,8 @@
-"""Supports training loops that send Trainer's callback events but are not a ``Trainer``."""
+"""Supports training loops that send Trainer's callback events but are not a ``Trainer``.
+
+Such a loop exchanges updates, but the callback cannot divide its data, copy its files to `output_dir`, or make it save
+on SIGTERM.
+"""
 
 from __future__ import annotations
 

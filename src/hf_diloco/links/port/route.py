@@ -1,4 +1,7 @@
-"""Opens TCP connections to the syncer, directly or through the HTTP or SOCKS5 proxy in ``HF_DILOCO_PROXY``."""
+"""Opens TCP connections to the syncer, directly or through the HTTP or SOCKS5 proxy in ``HF_DILOCO_PROXY``.
+
+The entries of ``NO_PROXY`` have no port, and are compared with the syncer's address as the user wrote it.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ A learner that *keeps up* receives the difference of every merge, and holds iden
 misses some and its link is fast, it receives the whole fragment. On a slow link it *lags* instead: the syncer stores
 the exact copy that the learner holds, and sends one rounded difference from that copy whenever the link is free. The
 rounding error is part of the next difference. A learner that joins late starts in the same way, from the base model.
+
+A learner that joins with other weights, such as a checkpoint's, first downloads the model in int8. If a lagging
+learner's link has room to spare, it receives one exact fragment in each interval until it has caught up.
 """
 
 from __future__ import annotations

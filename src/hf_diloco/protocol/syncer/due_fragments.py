@@ -1,4 +1,10 @@
-"""Decides at which steps each fragment is due to be merged."""
+"""Decides at which steps each fragment is due to be merged.
+
+Early merges are more frequent, because learners diverge fastest then. At step t, the interval is t/16, until it reaches
+H. Muon loses more between merges, and uses t/256. More than four learners use t/M², down to the same limit. Adapters
+always use t/16. These extra merges wait for learners that are still receiving the previous one, so they are usually at
+least two steps apart.
+"""
 
 from __future__ import annotations
 

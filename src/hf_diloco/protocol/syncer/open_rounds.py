@@ -5,6 +5,16 @@ final rounds have no deadlines.
 
 An update that no round waits for is *late*. It joins the round that is collecting its fragment when it arrives. If
 there is none, it begins the fragment's next round, which asks the other learners only when the fragment is due.
+
+With `--max-grace-seconds` or `--preset paper`, an update cannot join a later round, so the slowest link sets the
+interval. An update is requested only when its link is free, so it does not age in a queue.
+
+A round also closes without everyone in these cases:
+
+- The frequent merges at the start of a run do not wait for a learner that is more than three times slower than the
+  fastest and cannot keep up with them.
+- When a learner is shutting down, its rounds close as soon as it has answered, because its peers may need longer for
+  one step than it has left.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Three other directories must be kept out: that of another run, that of a host from which the run was restored
 elsewhere, and a copy of the directory. The run's id reveals the first, and the mirror's generations the second. A copy
 has the same files as its original, so the directory records where it is.
+
+A disk snapshot cannot be told from its original.
 """
 
 from __future__ import annotations

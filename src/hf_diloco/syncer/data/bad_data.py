@@ -1,4 +1,17 @@
-"""Acts on the bad data that the ledger finds: skips it, tells the user, and stops the run if there is too much."""
+"""Acts on the bad data that the ledger finds: skips it, tells the user, and stops the run if there is too much.
+
+`quarantine.jsonl` has one line for each skipped batch, each unreadable file, and each of the first 1,000 files with bad
+rows. A line has these keys:
+
+- `kind`: `row`, `file` or `batch`.
+- `file`, `offset`: The file, and the number of examples that it yielded before the first error. With shuffling,
+  batching or packing, `offset` differs from the bad row's index in the file.
+- `num_rows`: The number of bad rows in the file so far.
+- `examples`: The examples in a skipped batch. For instance, `index 4711` means `dataset[4711]`.
+- `is_confirmed`: Present and `false` for a file that has failed only once, and will be tried again.
+- `error`, `learner_ids`: The error, and the learners that met it.
+- `dataset`: The dataset's fingerprint, as in `hf-diloco status --json`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Creates a new run directory that continues from a checkpoint of another run, which is only read."""
+"""Creates a new run directory that continues from a checkpoint of another run, which is only read.
+
+A branch inherits the model, the settings, the token counts and the position in the data, but no mirror or evictions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Decides what becomes of the unmerged steps in a joining learner's checkpoint. See ``protocol.saved_work``."""
+"""Decides what becomes of the unmerged steps in a joining learner's checkpoint. See ``protocol.saved_work``.
+
+A checkpoint cannot be merged if the script does not load it, if its sharding or data has changed, or if the run has
+since trained more steps than the checkpoint would add. Its tokens then count as lost, and both terminals give the
+reason for any loss of more than two merge intervals. If the checkpoint was merged or its loss was reported, the learner
+keeps a copy of it in `_gone-back/` in its output directory.
+"""
 
 from __future__ import annotations
 

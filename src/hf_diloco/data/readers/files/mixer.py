@@ -1,4 +1,9 @@
-"""Builds batches from several files at a time, in the main process or in one DataLoader worker."""
+"""Builds batches from several files at a time, in the main process or in one DataLoader worker.
+
+The script's `shuffle`, `map` and `filter` calls run on each file separately, and each file gets an eighth of the
+shuffle buffer. If a reader fails, another one preprocesses the file again up to where the first one stopped, and
+continues there.
+"""
 
 from __future__ import annotations
 

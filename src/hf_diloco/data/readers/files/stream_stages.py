@@ -1,4 +1,9 @@
-"""Stages that are inserted into the pipeline of a ``datasets.IterableDataset`` while it reads a single file."""
+"""Stages that are inserted into the pipeline of a ``datasets.IterableDataset`` while it reads a single file.
+
+If a batched function raises an exception, hf-diloco calls it with each row alone to find the bad ones. If many
+consecutive rows fail, or the error cannot be traced to a row, as in an `async` function, the rest of the file counts as
+unreadable.
+"""
 
 from __future__ import annotations
 
