@@ -24,4 +24,4 @@ nav:
   - Guides to running a job: [monitoring.md, recovery.md, operations.md, tuning.md, troubleshooting.md, testing.md]
   - Concepts: [architecture.md, algorithm.md, extending.md, differences.md]
   - Reference: [settings.md, cli.md, api.md, metrics.md, tape.md, support.md, quality.md, benchmarks.md]
-  - Upgrade or contribute: [CHANGELOG.md, CONTRIBUTING.md]
+  - Upgrade or contribute: [CHANGELOG.md, CONTRIBUTING.md, internals.md]

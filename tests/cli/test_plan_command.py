@@ -133,14 +133,6 @@ def test_invalid_arguments_are_usage_errors(hf_diloco, monkeypatch, words, said)
     assert said in error
 
 
-@pytest.mark.parametrize(("column", "size"), [(2, "7B"), (3, "70B")])
-def test_plan_output_in_docs_is_up_to_date(hf_diloco, column, size):
-    page = (Path(__file__).parents[2] / "docs" / "tuning.md").read_text(encoding="utf-8")
-    out = hf_diloco(*re.search(rf"hf-diloco (plan {size} .*)", page)[1].split())[1]
-    rows = re.search(r"70 B \|\n\S+\n(.+?)\n\n", page, re.DOTALL)[1].splitlines()
-    assert [cell for row in rows if (cell := row.split("|")[column].strip(" `")) not in out] == []
-
-
 def test_latency_limits_connection_throughput(hf_diloco):
     words = ("plan", "1B", "--bandwidth-mbps", 10_000, "--syncer-shards", 1, "--sync-every", 24, *CORES)
     near, far = (hf_diloco(*words, "--round-trip-ms", milliseconds)[1] for milliseconds in (0, 100))

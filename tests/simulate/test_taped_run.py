@@ -14,7 +14,7 @@ from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
 
-PAGE = Path(__file__).parent.parent.parent / "docs" / "tape.md"
+PAGE = Path(__file__).parent.parent.parent / "docs" / "internals.md"
 STORMY = {"num_chips": 16, "chips_per_slice": 2, "num_learners": 2, "chip_hours_between_failures": 0.2}
 SHORT = {"away_seconds": 60, "shrink_seconds": 12, "grow_seconds": 12, "restart_seconds": 25}
 CONFIG = SyncerConfig(total_steps=400, num_fragments=2, sync_every=8, expected_learners=2)

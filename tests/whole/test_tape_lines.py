@@ -12,7 +12,7 @@ from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
 
-PAGE = Path(__file__).parent.parent.parent / "docs" / "tape.md"
+PAGE = Path(__file__).parent.parent.parent / "docs" / "internals.md"
 
 
 def test_events_are_documented_and_sufficient_for_replay(tmp_path):
