@@ -1,6 +1,6 @@
 """Follows the tutorials and the guide to DDP jobs through a kill, a resume and a run on two hosts.
 
-Run it with `make test-extra SUITE=tutorials`. The quickstart without its kill is in test_tutorials.py.
+Run it with `make test-extra SUITE=tutorials`. The quickstart's classifier is also in test_tutorials.py.
 """
 
 import json
@@ -59,6 +59,41 @@ def wait_for_merges(launch, run_dir):
 
     wait_until(lambda: has_merges() or not launch.running(), "merges of both learners", 800)
     assert launch.running(), launch.tail()
+
+
+@pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning")  # PEFT's
+def test_quickstart_trains_an_adapter_on_two_machines(clone):
+    save_base(clone / "base")
+    run(first_command(QUICKSTART, "shutil.copy"), clone)
+    run(first_command(QUICKSTART, "make_corpus.py") + " --num_files 2", clone)
+    (clone / "sft.yaml").write_text(first_block(QUICKSTART, "model_name_or_path"))
+    second = clone / "second"
+    shutil.copytree(clone / "corpus", second / "corpus")
+    command = first_command(QUICKSTART, "hf-diloco syncer").replace("0.0.0.0:29600", "127.0.0.1:0")
+    run_dir = clone / "runs/sft"
+    # With so small a model, the first learner could finish before the second has started.
+    processes = [start(f"{command} {PATIENT} --expected-learners 2", clone, "syncer.log", DIRECT)]
+    try:
+        address = wait_until(lambda: status_of(run_dir).get("address"), "the syncer")
+        for path in (clone / "train.py", clone / "sft.yaml", run_dir / "token"):
+            shutil.copy(path, second)
+        for host, shown_address in ((clone, "127.0.0.1:29600"), (second, "HOST:29600")):
+            command = first_command(QUICKSTART, f"join {shown_address}").replace(shown_address, address)
+            command += f" --model_name_or_path {clone / 'base'} --use_cpu true --bf16 false"
+            processes.append(start(command, host, "join.log", DIRECT, forks=True))
+        for process in reversed(processes):
+            assert process.wait(800) == 0, process.tail()
+    finally:
+        for process in processes:
+            process.kill()
+    (coverage,) = status_of(run_dir)["coverage"]
+    assert (coverage["num_trained"], coverage["learner_ids"]) == (200, [0, 1])
+    assert_shown(QUICKSTART, "shared by learners", processes[0].log.read_text())
+    for host in (clone, second):
+        assert_same_weights(host / "sft-out", run_dir / "model", "adapter_model.safetensors")
+    names = {}
+    exec(first_block(QUICKSTART, "AutoPeftModel"), names)
+    assert any(tensor.any() for name, tensor in names["model"].named_parameters() if "lora_B" in name)
 
 
 def test_quickstart_survives_a_kill(clone, hub_environment):

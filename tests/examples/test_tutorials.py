@@ -1,4 +1,4 @@
-"""Follows the quickstart with less data and without its kill. check_tutorials.py has the longer parts."""
+"""Follows the quickstart's run on one machine, with less data and no kill. check_tutorials.py has the other parts."""
 
 import pytest
 from documented import ROOT, assert_same_weights, first_block, first_command, run
