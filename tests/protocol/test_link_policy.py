@@ -131,11 +131,12 @@ def test_faster_learner_with_the_same_weights_takes_over_the_initial_upload(firs
     assert syncer.actions == ([ReplaceSupplier(0, 1), ms.Send((1,), ms.SendValues())] if is_replaced else [])
 
 
-@pytest.mark.parametrize(("found", "is_replaced"), [((), True), (("weight",), False)])
-def test_supplier_is_replaced_only_if_the_syncer_lacks_its_base_model(found, is_replaced):
+@pytest.mark.parametrize(("share", "is_replaced"), [(0, True), (0.1, True), (1, False)])
+def test_supplier_is_replaced_only_if_the_syncer_lacks_its_base_model(share, is_replaced):
     syncer = Syncer()
     join_with_probes(syncer, 0, [1, 1, 1], weights_digest="same", has_base_files=True)
     join_with_probes(syncer, 1, [0, 0, 0], weights_digest="same")
     assert syncer.actions == []
-    assert syncer.rounds.supplier.request_rest(found, syncer.now) == ms.Send((0,), ms.SendValues(omitted=found))
+    found = (("weight", int(share * 6400)),)
+    assert syncer.rounds.supplier.request_rest(dict(found), syncer.now) == ms.Send((0,), ms.SendValues(omitted=found))
     assert (ReplaceSupplier(0, 1) in syncer.rounds.tick(syncer.now)) is is_replaced

@@ -24,6 +24,7 @@ from hf_diloco.integrations.shared.preprocessors import find_preprocessors
 from hf_diloco.integrations.shared.saves import unguarded
 from hf_diloco.integrations.shared.sentence_model import is_sentence_model, save_without_weights
 from hf_diloco.model.adapters import adapter_file_names, adapter_name, injected_adapter
+from hf_diloco.model.base_files import config_origin
 from hf_diloco.model.parameters import ModelParameters
 
 logger = logging.getLogger(__name__)
@@ -169,5 +170,5 @@ def _class(model: nn.Module) -> type:
 
 def _base_model(model: nn.Module) -> str | None:
     """Return the Hub id of the base model, or None if it was loaded from a local path."""
-    name = getattr(getattr(model, "config", None), "name_or_path", None)
+    name = config_origin(getattr(model, "config", None))
     return name if name and _HUB_NAME.fullmatch(name) and not Path(name).exists() else None

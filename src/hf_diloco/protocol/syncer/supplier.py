@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hf_diloco.protocol.messages import Hello, Send, SendValues
@@ -70,20 +70,20 @@ class Supplier:
             return []
         return [ReplaceSupplier(self._learner_id, fastest), self._ask(fastest, now)]
 
-    def request_rest(self, found: Collection[str], now: float) -> Send:
-        """Return the request for all tensors except those that the syncer has ``found``."""
+    def request_rest(self, found: Mapping[str, int], now: float) -> Send:
+        """Return the request for what the syncer lacks. It has ``found`` a number of leading values per tensor."""
         assert self._learner_id is not None
         sizes = {name: math.prod(shape) for name, shape in self._hellos[self._learner_id].shapes}
-        self._share = 1 - sum(sizes.get(name, 0) for name in found) / max(sum(sizes.values()), 1)
+        self._share = 1 - sum(found.get(name, 0) for name in sizes) / max(sum(sizes.values()), 1)
         self._asked_at = now
-        return Send((self._learner_id,), SendValues(omitted=tuple(found)))
+        return Send((self._learner_id,), SendValues(omitted=tuple(found.items())))
 
     def _ask(self, learner_id: int, now: float) -> Send:
         self._learner_id = learner_id
         self._asked_at = None
         if self._hellos[learner_id].has_base_files:
             return Send((learner_id,), SendValues(wants_offer=True))
-        return self.request_rest((), now)
+        return self.request_rest({}, now)
 
 
 def _start_alike(one: Hello, other: Hello) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -21,11 +22,30 @@ from hf_diloco.storage.global_model.state import GlobalState
 _NAMED = 3  # buffers listed in a warning
 
 
-class MappedTensor(NamedTuple):
-    """A pre-trained tensor in a file of the syncer's host."""
+class MappedPart(NamedTuple):
+    """A flattened pre-trained tensor in a file of the syncer's host."""
 
     stored: Tensor
     dtype: torch.dtype  # that the learner has loaded it in
+
+
+class MappedTensor(NamedTuple):
+    """The leading values of a tensor of the model, which are usually all of them."""
+
+    parts: tuple[MappedPart, ...] = ()
+
+    @property
+    def num_values(self) -> int:
+        return sum(part.stored.numel() for part in self.parts)
+
+    def read_into(self, out: Tensor, start: int = 0) -> Tensor:
+        """Copy the values from the index ``start`` into the vector ``out``, and return the view that is left."""
+        for stored, dtype in self.parts:
+            values = stored[start : start + len(out)]
+            out[: len(values)] = values.to(dtype)
+            out = out[len(values) :]
+            start = max(start - len(stored), 0)
+        return out
 
 
 @renamed(settle="average_buffers", settled="has_new_buffers")
@@ -143,27 +163,34 @@ class InitialModel:
 
     def _assemble(self, message: ms.SupplyFragment, payload: Tensor, layout: FragmentLayout) -> Tensor:
         """Return the values of a fragment, from the payload and the base model."""
-        slices = layout.fragments[message.fragment_index].slices
-        sizes = [0 if piece.name in message.omitted else piece.num_parameters for piece in slices]
-        uploaded = decode(payload, message.wire_format, (sum(sizes),)) if any(sizes) else torch.empty(0)
+        fragment = layout.fragments[message.fragment_index]
         if not message.omitted:
-            return uploaded
-        parts = list(torch.split(uploaded, sizes))
-        for index, piece in enumerate(slices):
+            return decode(payload, message.wire_format, (fragment.num_parameters,))
+        values = torch.empty(fragment.num_parameters, dtype=torch.float32)
+        gaps = []
+        for piece in fragment.slices:
+            gap = values[piece.offset : piece.offset + piece.num_parameters]
             if piece.name in message.omitted:
-                stored, dtype = self._mapped(piece.name, layout.shapes[piece.name])
-                start = piece.first_row * math.prod(piece.shape[1:])
-                parts[index] = stored.view(-1)[start : start + piece.num_parameters].to(dtype).float()
-        return torch.cat(parts)
+                gap = self._mapped(piece.name, layout.shapes[piece.name]).read_into(gap, piece.first_value)
+            gaps.append(gap)
+        sizes = [len(gap) for gap in gaps]
+        if any(sizes):
+            uploaded = decode(payload, message.wire_format, (sum(sizes),))
+            for gap, part in zip(gaps, torch.split(uploaded, sizes), strict=True):
+                gap.copy_(part)
+        return values
 
     def _constant(self, message: ms.SupplyConstant, payload: Tensor) -> Tensor:
         if not message.is_omitted:
             return _tensor(message, payload)
-        stored, dtype = self._mapped(message.name, message.shape)
-        return stored.to(dtype).to(_dtype(message), copy=True)
+        mapped = self._mapped(message.name, message.shape)
+        rest = _tensor(replace(message, shape=(math.prod(message.shape) - mapped.num_values,)), payload)
+        values = torch.empty(message.shape, dtype=_dtype(message))
+        mapped.read_into(values.view(-1)).copy_(rest)
+        return values
 
     def _mapped(self, name: str, shape: tuple[int, ...]) -> MappedTensor:
-        if name not in self.base or self.base[name].stored.shape != shape:
+        if name not in self.base or self.base[name].num_values > math.prod(shape):
             raise MessageError(f"the upload omits {name[:80]!r}, which the syncer does not have")
         return self.base[name]
 
