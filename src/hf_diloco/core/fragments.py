@@ -39,6 +39,11 @@ class FragmentSlice:
         return math.prod(self.shape)
 
     @property
+    def first_value(self) -> int:
+        """The index at which the slice begins in its flattened tensor."""
+        return self.first_row * math.prod(self.shape[1:])
+
+    @property
     def is_embedding(self) -> bool:
         """Whether the tensor's name indicates an input or output embedding."""
         return _EMBEDDING.search(self.name) is not None

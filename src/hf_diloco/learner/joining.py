@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -21,13 +20,13 @@ from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import MAX_QUEUED_BYTES
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
 from hf_diloco.learner.agreement import Ranks
+from hf_diloco.learner.base_offer import explain_missing_files, make_offer
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.rank import never
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
-from hf_diloco.model.base_files import BaseMatcher, base_files, base_name
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol import messages as ms
 
@@ -219,25 +218,19 @@ def supply(
     upload = Upload(learner_id, exchange, interrupted)
     fragments = _read_fragments(exchange.fragments, parameters, ranks)
     if request.wants_offer:
-        upload.send(_offer(fragments, parameters), _EMPTY)
+        upload.send(make_offer(fragments, parameters), _EMPTY)
         return
     logger.info("[learner %d] sending the initial parameters", learner_id)
-    base = base_name(parameters.model)
-    if base_files(base, "pytorch_model*.bin") and not base_files(base):
-        logger.warning(
-            "[learner %d] The syncer reads only safetensors files, and %r has none, so this learner uploads the "
-            "weights that the run needs. To avoid that, convert the model with save_pretrained().",
-            learner_id,
-            base,
-        )
-    omitted = set(request.omitted)
+    explain_missing_files(learner_id, parameters.model)
+    omitted = dict(request.omitted)
     for fragment, values in fragments:
         upload.send(*fragment_upload(fragment, values, omitted))
     running = parameters.running()
     for name, tensor in parameters.constants():
         kind = partial(ms.SupplyConstant, is_running=name in running)
         if name in omitted:
-            _send_tensor(upload, partial(kind, is_omitted=True), name, tensor, _EMPTY)
+            rest = tensor.reshape(-1)[omitted[name] :].clone().view(torch.uint8)
+            _send_tensor(upload, partial(kind, is_omitted=True), name, tensor, rest)
         else:
             halves = as_exact_bf16(tensor)
             _send_tensor(upload, partial(kind, is_bf16=halves is not None), name, tensor, halves)
@@ -258,29 +251,21 @@ def _pieces(fragment: Fragment, values: Tensor) -> Iterator[tuple[FragmentSlice,
     return ((piece, values[piece.offset : piece.offset + piece.num_parameters]) for piece in fragment.slices)
 
 
-def _offer(fragments: Iterable[tuple[Fragment, Tensor]], parameters: ModelParameters) -> ms.OfferBase:
-    """Compare the model with the files that it was loaded from. The other ranks take part as in an upload."""
-    base = base_name(parameters.model)
-    matcher = BaseMatcher(base_files(base))
-    for fragment, values in fragments:
-        for piece, part in _pieces(fragment, values):
-            start = piece.first_row * math.prod(piece.shape[1:])
-            matcher.compare(piece.name, parameters.shapes[piece.name], part, start)
-    for name, tensor in parameters.constants():
-        matcher.compare(name, tuple(tensor.shape), tensor)
-    return ms.OfferBase(name=base, tensors=matcher.matches())
-
-
 def fragment_upload(
-    fragment: Fragment, values: Tensor, omitted: Collection[str] = ()
+    fragment: Fragment, values: Tensor, omitted: Mapping[str, int] | None = None
 ) -> tuple[ms.SupplyFragment, Tensor]:
-    """Return the message and the payload that upload the initial values of a fragment, except ``omitted`` tensors."""
+    """Return the message and the payload that upload a fragment, except each tensor's first ``omitted`` values."""
+    omitted = omitted or {}
     names = tuple(name for name in fragment.names if name in omitted)
     message = ms.SupplyFragment(fragment_index=fragment.index, omitted=names)
-    if names == fragment.names:
-        return message, _EMPTY
     if names:
-        values = torch.cat([part for piece, part in _pieces(fragment, values) if piece.name not in omitted])
+        parts = []
+        for piece, part in _pieces(fragment, values):
+            num_omitted = max(omitted.get(piece.name, 0) - piece.first_value, 0)
+            parts.append(part[num_omitted:])
+        values = torch.cat(parts)
+    if not values.numel():
+        return message, _EMPTY
     if (halves := as_exact_bf16(values)) is None:
         return message, values.view(torch.uint8)
     return replace(message, wire_format="bf16"), halves

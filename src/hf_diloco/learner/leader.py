@@ -26,6 +26,7 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
+from hf_diloco.learner.base_offer import has_offer
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.drain import Drain
@@ -37,7 +38,6 @@ from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
 from hf_diloco.links.port.stream import stall_seconds
-from hf_diloco.model.base_files import base_files, base_name
 from hf_diloco.model.digests import sample_digest
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
@@ -133,7 +133,7 @@ class Leader(Rank):
             resumed_at=resumed_at,
             run_key=resumed_from,
             weights_digest=sample_digest(parameters.trainable, parameters.shared_digests()),
-            has_base_files=bool(base_files(base_name(parameters.model))),
+            has_base_files=has_offer(parameters.model),
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=training,
         )

@@ -166,14 +166,15 @@ class Probe(Stamped):
 
 
 class BaseTensor(NamedTuple):
-    """A tensor of a learner's model that still has the values of a safetensors file."""
+    """A tensor of a safetensors file whose values a tensor of a learner's model still has."""
 
     name: str
     path: str  # The learner's host has the file here. A path in the Hub's cache also names the model and revision.
     key: str  # The tensor has this name in the file.
     dtype: str  # It was converted to this type while loading, such as "bfloat16".
-    num_values: int
-    digest: str
+    num_values: int  # The model uses this many of its leading values.
+    digest: str  # This covers all of its values.
+    start: int = 0  # They begin at this index of the model's flattened tensor.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -182,6 +183,8 @@ class OfferBase:
 
     name: str  # The script has loaded this Hub id or directory.
     tensors: tuple[BaseTensor, ...]
+    other_names: tuple[str, ...] = ()  # Further parts of the model come from these.
+    num_changed_bytes: int = 0  # This much is in none of the files, not counting adapters.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -190,7 +193,7 @@ class SupplyFragment:
 
     fragment_index: int
     wire_format: Literal["fp32", "bf16"] = "fp32"
-    omitted: tuple[str, ...] = ()  # The payload leaves out these tensors, because the syncer has them.
+    omitted: tuple[str, ...] = ()  # The payload leaves out the values of these tensors that the syncer has.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -202,7 +205,7 @@ class SupplyConstant:
     shape: tuple[int, ...]
     is_running: bool = False  # The tensor is a batch norm statistic, which changes during training.
     is_bf16: bool = False  # The payload is bf16, which holds these fp32 values exactly.
-    is_omitted: bool = False  # The payload is empty, because the syncer has the tensor.
+    is_omitted: bool = False  # The payload leaves out the values that the syncer has.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -438,7 +441,7 @@ class SendValues:
     """Requests the initial parameters from the first learner."""
 
     wants_offer: bool = False  # The learner answers with `OfferBase` instead, and is then asked again.
-    omitted: tuple[str, ...] = ()  # The syncer has found these offered tensors.
+    omitted: tuple[tuple[str, int], ...] = ()  # The syncer has found this many leading values of these tensors.
 
 
 @dataclass(frozen=True, kw_only=True)

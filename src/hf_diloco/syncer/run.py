@@ -389,7 +389,8 @@ class RunCoordinator:
         if warning:
             self._tape.warn(warning, [self._supplier_id])
             self._links.send([self._supplier_id], ms.Notice(text=warning))
-        self._send(self.rounds.supplier.request_rest(self.initial_model.base, time.monotonic()))
+        found = {name: tensor.num_values for name, tensor in self.initial_model.base.items()}
+        self._send(self.rounds.supplier.request_rest(found, time.monotonic()))
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
