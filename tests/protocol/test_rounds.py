@@ -10,6 +10,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.local_fragment import LocalFragment
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import grace_seconds
+from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
 
@@ -469,7 +470,7 @@ def test_learner_that_becomes_too_late_at_the_very_end_is_told_to_discard_its_wo
     syncer = Syncer(2)
     syncer.step(1, 2).step(1, 2, finished=True)
     syncer.rounds.members[1].begin_delivery(syncer.now)
-    syncer.rounds.members[1].is_too_late = True
+    syncer.rounds.members[1].standing = Standing.TOO_LATE
     syncer.step(0, 2, finished=True)
     assert syncer.rounds.open_rounds.opened[0].final
     assert syncer.recipients(ms.UpdateRefused) == [1]

@@ -8,6 +8,7 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.divergence import is_too_far_apart
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 
 pytestmark = pytest.mark.fast
 
@@ -148,7 +149,7 @@ def test_stop_warns_until_training_has_repaired_an_average(caplog):
     for until, warns in (320, True), (345, False):
         run.run(until=until)
         caplog.clear()
-        run.syncer._rivals.warn_if_unrepaired(run.syncer._directory)
+        warn_if_unrepaired(run.syncer.rounds, run.syncer._directory, run.syncer._tape)
         assert ("recent average" in caplog.text) == warns
 
 

@@ -26,6 +26,7 @@ from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
+from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.storage import events
 from hf_diloco.storage.fragment_files import write_initial
 from hf_diloco.storage.global_model.initialization import InitialModel
@@ -49,10 +50,9 @@ from hf_diloco.syncer.learners.base_model import BaseFetch
 from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
-from hf_diloco.syncer.learners.hangs import Hangs
-from hf_diloco.syncer.learners.interruptions import Interruptions
 from hf_diloco.syncer.learners.progress import SharedProgress
-from hf_diloco.syncer.merge.rivals import Rivals
+from hf_diloco.syncer.learners.workload import RunWorkload
+from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.shards.owner import POLL_SECONDS
@@ -130,6 +130,7 @@ class RunCoordinator:
             now=time.monotonic(),
             remote_fragments=self.state.remote,
             completion=lambda member, now: self.progress.completion(member, now),
+            workload=RunWorkload(run_spec, self.data, lambda: self.progress.measure),
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
@@ -137,9 +138,7 @@ class RunCoordinator:
         self.progress: SharedProgress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
-        self._rivals = Rivals(run_spec, self.rounds, tape)
-        self.hangs = Hangs(self.rounds.members, tape)
-        self._interruptions = Interruptions(self.rounds)
+        self.hangs = self.rounds.hangs
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
     def _resume(self, saved: SavedRun, resumption: Resumption, directory: RunDirectory) -> Recovered:
@@ -229,7 +228,6 @@ class RunCoordinator:
         to_welcome = [learner_id]
         self._preemptions.pop(learner_id, None)
         self.evaluations.forget(learner_id)
-        self.hangs.forget(learner_id)
         if self.rounds.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [one.learner_id for one in self.rounds.members.connected() if one.learner_id != learner_id]
@@ -247,12 +245,10 @@ class RunCoordinator:
         self.progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
         self._handle(learner_id, self.progress.on_run_clock(learner_id, hello))
-        self._interruptions.review(self.rounds.members[learner_id], time.monotonic())
 
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
         if self._is_connected(learner_id):
-            self._interruptions.record_lost_connection(self.rounds.members[learner_id], time.monotonic())
             preemption = self._preemptions.get(learner_id)
             goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
             self._remove(learner_id, goodbye)
@@ -274,7 +270,6 @@ class RunCoordinator:
             )
         )
         self.evaluations.forget(learner_id)
-        self.hangs.forget(learner_id)
         self._constants.forget(learner_id)
         self.progress.forget(learner_id)
         self._shards.close_session(learner_id)
@@ -304,9 +299,6 @@ class RunCoordinator:
         if not self._is_connected(learner_id):
             return  # it was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None or isinstance(message, ms.Probe) else payload.numel()
-        if isinstance(message, ms.Alive | ms.Progress | ms.DataReport):
-            self.hangs.record_progress(learner_id, time.monotonic())
-            self._interruptions.review(self.rounds.members[learner_id], time.monotonic())
         match message:
             case ms.Alive():
                 if message.begins_evaluation:
@@ -317,6 +309,7 @@ class RunCoordinator:
             case ms.ScheduleApplied():
                 self.progress.acknowledge(learner_id, message)
             case ms.DataReport():
+                self._perform(self.rounds.review(learner_id, time.monotonic()))
                 self._handle(learner_id, self.progress.take_data_report(learner_id, message))
             case ms.Probe():
                 if not message.is_result:
@@ -394,7 +387,7 @@ class RunCoordinator:
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
-            update, verdict = self._updates.classify(arrived, self._rivals.verdict)
+            update, verdict = self._updates.classify(arrived, self.rounds.verdict)
             if verdict is not None:
                 self.data.rejected(arrived.learner_id)
                 if not verdict.resets and self._updates.detector.is_on_probation(arrived.learner_id):
@@ -435,11 +428,11 @@ class RunCoordinator:
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""
         now = time.monotonic()
-        self.hangs.check(now)
+        actions = self.rounds.tick(now)
         for learner_id in self.hangs.hung:
             self.data.revoke(learner_id)
         self.evaluations.withdraw_if_stuck(self.hangs.hung, now)
-        self._perform(self.rounds.tick(now))
+        self._perform(actions)
 
     def poll(self) -> None:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
@@ -489,13 +482,15 @@ class RunCoordinator:
             match action := self._actions.popleft():
                 case ms.Send():
                     self._send(action)
+                case Warn():
+                    self._tape.warn(action.text, [action.learner_id])
                 case AcceptUpdate():
                     self._updates.accept(action)
                 case RejectUpdate():
                     self.ledger.account(action.learner_id).reject(action.reason, time.monotonic())
                     self._tape.record(events.Late(learner_id=action.learner_id, reason=action.reason))
                 case MergeRound():
-                    self._on_committed(self._updates.merge(self._rivals.adjusted(action)))
+                    self._on_committed(self._updates.merge(action))
                 case DiscardRound():
                     self._updates.discard(action.round)
                 case ReplaceSupplier():
@@ -504,7 +499,6 @@ class RunCoordinator:
                     self._links.drop(action.old_id, reason)  # which empties its queue
                 case RetireLearner():
                     self.ledger.retire(action.learner_id)
-                    self._interruptions.forget(action.learner_id)
                     self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
                     self._updates.drop()  # now, because a shard that restarts during the save forgets the update
@@ -604,7 +598,7 @@ class RunCoordinator:
         if warning := self.initial_model.average_buffers(tokens):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
-        self._rivals.warn_if_unrepaired(self._directory)  # after old checkpoints are deleted
+        warn_if_unrepaired(self.rounds, self._directory, self._tape)  # after old checkpoints are deleted
         self.saved = True
 
     def _wait(self, is_done: Callable[[], bool]) -> None:

@@ -21,6 +21,7 @@ from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
 from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.hangs import only_stalled_remain
 from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.copies import HeldCopies
@@ -35,7 +36,6 @@ from hf_diloco.syncer.export.model_directory import export_model, prepare_export
 from hf_diloco.syncer.history.extension import is_longer, longer_spec
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error
-from hf_diloco.syncer.learners.hangs import only_stalled_remain
 from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator

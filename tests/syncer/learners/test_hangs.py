@@ -4,11 +4,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from hf_diloco import SyncerConfig
 from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.hangs import only_stalled_remain
 from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.syncer.learners import evaluation
-from hf_diloco.syncer.learners.hangs import Hangs, only_stalled_remain
 
 pytestmark = pytest.mark.fast
 
@@ -26,8 +29,11 @@ class Run:
         rounds = Mock(members=self.members, phase=RunPhase.TRAINING, config=Mock(eval_every=100))
         rounds.present = lambda now: [member for member in self.members.values() if member.present(now)]
         self.tape = Mock()
-        self.hangs = Hangs(self.members, self.tape)
-        self.hangs.record_progress(0, 0)
+        self.rounds = Rounds(SyncerConfig())
+        self.rounds.members.update(self.members)
+        self.hangs = self.rounds.hangs
+        self.warnings = []
+        self.rounds.review(0, 0)
         self.evaluations = evaluation.EvaluationSchedule(rounds, Mock(), self.tape, Mock(), 0)
         self.evaluations.request_if_due(100)
 
@@ -36,8 +42,8 @@ class Run:
             self.now += 1
             self.members[1].progressed_at = self.now
             if is_alive:
-                self.hangs.record_progress(0, self.now)
-            self.hangs.check(self.now)
+                self.rounds.review(0, self.now)
+            self.warnings += [action for action in self.rounds.tick(self.now) if isinstance(action, Warn)]
             self.evaluations.withdraw_if_stuck(self.hangs.hung, self.now)
             self.evaluations.request_if_due(100 + self.now)
         return self.evaluations.evaluator
@@ -53,12 +59,12 @@ def test_long_evaluation_is_kept_until_it_hangs(monkeypatch, step_seconds, limit
     run = Run(monkeypatch, step_seconds)
     run.evaluations.confirm(0)
     assert run.evaluator_at(3600, is_alive=True) == run.evaluator_at(3600 + limit - 1) == 0
-    run.tape.warn.assert_not_called()
+    assert not run.warnings
     assert run.evaluator_at(3600 + limit) == run.evaluator_at(5600) == 1
-    (warning,) = run.tape.warn.call_args_list
-    assert warning.args[0].startswith("Learner 0 appears to hang")
+    (warning,) = run.warnings
+    assert warning.text.startswith("Learner 0 appears to hang")
     assert run.hangs.notes(run.now) == {0: "hung: no progress for 2000 s"}
-    run.hangs.record_progress(0, run.now)
+    run.rounds.review(0, run.now)
     assert run.hangs.notes(run.now) == {}
 
 

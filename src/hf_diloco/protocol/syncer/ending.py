@@ -18,6 +18,7 @@ from hf_diloco.protocol.syncer.member_states import (
     Connection,
     Event,
     Instruction,
+    Standing,
 )
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member, Members
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
@@ -195,14 +196,14 @@ class Ending:
             member.connection is Connection.LEFT
             or (member.instruction in RELEASED and now - member.released_at >= timeout)
             or (member.connection not in LINKED and now - member.absent_since >= timeout)  # it may lack its release
-            or ((member.hangs(now) or member.is_unsteady) and now >= self._waits_until(member))
+            or ((member.hangs(now) or member.standing is Standing.UNSTEADY) and now >= self._waits_until(member))
             for member in self._members.values()
         )
 
     def _waits_until(self, member: Member) -> float:
         """Return the time at which to stop waiting for a learner that is connected but unresponsive."""
         active_at = max(self._saved_at, member.applied_at)
-        if not member.is_unsteady:
+        if member.standing is not Standing.UNSTEADY:
             active_at = max(active_at, member.linked_at)
         if member.instruction is Instruction.WAIT and any(held.in_flight for held in member.fragments):
             active_at = max(active_at, member.alive_at)  # it is downloading, and one fragment may take any time

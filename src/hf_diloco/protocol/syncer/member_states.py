@@ -40,6 +40,24 @@ class Activity(Enum):
     FINISHED_EARLY = auto()  # likewise, but its data or its loop ended before the run did
 
 
+class Standing(Enum):
+    """Whether the learner's work counts, or else why it is set aside. Only ``standings.Standings`` changes it.
+
+    A learner that is set aside gets no data, its steps are not merged, and nothing waits for it.
+    """
+
+    COUNTS = "its work is merged"
+    HUNG = "it shows no progress"
+    UNSTEADY = "its connections keep breaking before an update arrives"
+    TOO_SLOW = "its link is too slow to help"
+    TOO_LATE = "its updates would arrive after the end of the run"
+
+    @property
+    def reason(self) -> str:
+        """A clause about the learner, for messages."""
+        return self.value
+
+
 class Event(Enum):
     """A message or a decision that can change its states."""
 

@@ -25,6 +25,7 @@ from hf_diloco.protocol.syncer.member_states import (
     Connection,
     Event,
     Instruction,
+    Standing,
 )
 from hf_diloco.protocol.transitions import next_state
 
@@ -95,6 +96,7 @@ class Member:
     connection: Connection = Connection.CONNECTED
     instruction: Instruction = Instruction.WAIT
     activity: Activity = Activity.ACTIVE
+    standing: Standing = Standing.COUNTS
     linked_at: float = 0.0  # when it last connected
     absent_since: float = 0.0  # when it last disconnected
     absent_because: str = ""  # why it last disconnected
@@ -105,7 +107,6 @@ class Member:
     copies_per_step: float = 0.0  # see Progress
     progressed_at: float | None = None  # when it last reported a new inner step
     alive_at: float = -math.inf  # when it last reported that it works, which it also does without steps
-    is_hung: bool = False  # those reports have ceased; set by `syncer.learners.hangs`
     to_merge: set[int] = field(default_factory=set)  # if it is leaving, the fragments that may have unmerged steps
     leaving_at: float = math.inf  # when it announced that it is leaving
     return_trip_seconds: Average = field(default_factory=Average)
@@ -118,10 +119,8 @@ class Member:
     download_seconds_per_byte: float | None = None  # as it last reported
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
-    is_too_slow: bool = False  # its link needs too many merge intervals for an update
-    is_too_late: bool = False  # its updates would arrive after the end of the run
-    is_unsteady: bool = False  # its connections break before its updates arrive
-    probed_at: float = -math.inf  # in these cases, the outer step at which its link was last measured
+    was_told_standing: bool = False  # that it is set aside
+    probed_at: float = -math.inf  # if it is set aside, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
     made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
     final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
@@ -154,8 +153,12 @@ class Member:
 
     @property
     def can_help(self) -> bool:
-        """Whether the learner's link is good enough for its work to be worth merging."""
-        return not (self.is_too_slow or self.is_too_late or self.is_unsteady)
+        """Whether the learner's work is worth merging."""
+        return self.standing is Standing.COUNTS
+
+    @property
+    def is_hung(self) -> bool:
+        return self.standing is Standing.HUNG
 
     @property
     def takes_work(self) -> bool:

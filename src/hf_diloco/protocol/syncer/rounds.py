@@ -20,9 +20,11 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.deliveries import Deliveries
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, Completion, Ending, RunPhase, SaveFinal
+from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event, Instruction
 from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
@@ -34,9 +36,13 @@ from hf_diloco.protocol.syncer.open_rounds import (
     OpenRounds,
     RejectUpdate,
 )
+from hf_diloco.protocol.syncer.rivals import Rivals
 from hf_diloco.protocol.syncer.shares import WorkShares
+from hf_diloco.protocol.syncer.standings import Standings
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier, Supplier
 from hf_diloco.protocol.syncer.traffic import Traffic
+from hf_diloco.protocol.syncer.warning import Warn
+from hf_diloco.protocol.syncer.workload import Workload
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +64,9 @@ class RetireLearner:
     learner_id: int
 
 
-Action = Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal | RetireLearner | ReplaceSupplier
+Action = (
+    Send | AcceptUpdate | RejectUpdate | MergeRound | DiscardRound | SaveFinal | RetireLearner | ReplaceSupplier | Warn
+)
 
 
 class Rounds:
@@ -72,6 +80,7 @@ class Rounds:
         now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
         remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
         completion: Measures how much of the run a learner has completed. By default, any that finishes ends the run.
+        workload: Measures the work that is left. By default, it is endless and any learner can do it.
     """
 
     def __init__(
@@ -83,7 +92,9 @@ class Rounds:
         now: float = 0.0,
         remote_fragments: Collection[int] = (),
         completion: Completion | None = None,
+        workload: Workload | None = None,
     ) -> None:
+        self._workload = workload or Workload()
         self._remote_fragments = remote_fragments
         self.config = config
         self.incarnation = incarnation
@@ -121,6 +132,10 @@ class Rounds:
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
         self._ending = Ending(config, self.members, phase, completion)
+        self.deliveries = Deliveries(config, self.members, self.traffic, self._workload)
+        self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending)
+        self.hangs = self._standings.hangs
+        self.rivals = Rivals(self.current, self.shares, self.open_rounds)
         self.has_values = recovered is not None
         for learner_id in set(recovered.known_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
@@ -156,7 +171,43 @@ class Rounds:
             self._join(learner_id, message, now)
         elif (member := self.members.get(learner_id)) is not None:
             self._dispatch(member, message, now)
+            if isinstance(message, ms.Progress | ms.Alive) and member.connection in LINKED:
+                return self._next_actions(now, reporter=member)
         return self._next_actions(now)
+
+    def review(self, learner_id: int, now: float) -> Sequence[Action]:
+        """Decide on the standing of a learner that has sent a data report, before that is answered and handled."""
+        return self._standings.review(self.members[learner_id], now)
+
+    def stop_if_due(self, learner_id: int, now: float, *, has_trained_tokens: bool) -> ms.Stop | None:
+        """Return the message to send if a learner that has just reported a step should take no more."""
+        member = self.members[learner_id]
+        if member.instruction is not Instruction.TRAIN:
+            return None
+        if self.deliveries.must_stop(member, now):
+            reason = "its last updates take as long as the rest of the run"
+        elif has_trained_tokens:
+            reason = "the run has trained its tokens"
+        else:
+            return None
+        member.transition(Event.STOP_SENT)
+        return ms.Stop(reason=reason)
+
+    def verdict(self, learner_id: int, update: ms.Update) -> Verdict | None:
+        """Return why a valid update must not be merged, if there is a reason. Call this before :meth:`handle`."""
+        if (member := self.members.get(learner_id)) is None:
+            return None
+        verdict = self.rivals.verdict(member, update, self.outer_step, self._num_steps_left)
+        self._actions += self.rivals.take_warnings()
+        return verdict
+
+    @property
+    def _num_steps_left(self) -> int:
+        """The steps until the model is saved. There are none if the run is stopped, or all learners are leaving."""
+        are_leaving = all(member.connection is Connection.LEAVING for member in self.members.connected())
+        if self.phase is not RunPhase.TRAINING or self.members.suspended_until is not None or are_leaving:
+            return 0
+        return self._workload.last_step - self.outer_step
 
     def merged(self, round_id: RoundId, now: float) -> list[Action]:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
@@ -230,6 +281,7 @@ class Rounds:
 
     def tick(self, now: float) -> list[Action]:
         """Return the actions that are due at time ``now``. Should be called when ``wake_at`` is reached."""
+        self._actions += self._standings.check_hangs(now)
         return self._next_actions(now)
 
     @property
@@ -316,6 +368,7 @@ class Rounds:
         self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
+        self._standings.record_hello(member, now)
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model((shape for _, shape in hello.shapes), hello.size_factor)
         self.traffic.set_model((shape for _, shape in hello.shapes), hello.size_factor)
@@ -343,6 +396,7 @@ class Rounds:
         if member.connection in LINKED:
             member.absent_since = now
             member.absent_because = message.reason
+            self._standings.record_goodbye(member, message, now)
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
         self._ending.record_goodbye(message, now)
         member.requests.clear()
@@ -441,16 +495,20 @@ class Rounds:
 
     # Derived actions
 
-    def _next_actions(self, now: float) -> list[Action]:
+    def _next_actions(self, now: float, reporter: Member | None = None) -> list[Action]:
         self._retire(now)
         if not self.has_values:
             self._actions += self.supplier.request(now)
         self._open_start_gate(now)
-        self.members.refresh(now)
-        self.traffic.refresh(self.outer_step, self._due.wanted_interval)
+        self._refresh(now)
+        if reporter is not None:
+            standing = reporter.standing
+            self._actions += self._standings.review(reporter, now)
+            if reporter.standing is not standing:
+                self._refresh(now)
         self._advance_clock()
         self._finish(now)
-        self._actions += self.open_rounds.advance(self.phase, self.outer_step, now)
+        self._actions += map(self._adjusted, self.open_rounds.advance(self.phase, self.outer_step, now))
         if self.phase is RunPhase.DRAINING and not self._due and not self.open_rounds.opened:
             self._conclude(now)
         self._publish()
@@ -459,6 +517,13 @@ class Rounds:
         actions = self._actions
         self._actions = []
         return actions
+
+    def _refresh(self, now: float) -> None:
+        self.members.refresh(now)
+        self.traffic.refresh(self.outer_step, self._due.wanted_interval)
+
+    def _adjusted(self, action: Action) -> Action:
+        return self.rivals.adjusted(action, self._num_steps_left) if isinstance(action, MergeRound) else action
 
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""
@@ -482,6 +547,7 @@ class Rounds:
                     merged[member.learner_id] = held.merged_update  # if it does return, it must not send this again
                 else:
                     merged.pop(member.learner_id, None)
+            self._standings.forget(member.learner_id)
             self._actions.append(RetireLearner(member.learner_id))
 
     def _take_version(self, round: OpenRound, now: float) -> None:

@@ -20,7 +20,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     plan_links,
     relative_size,
 )
-from hf_diloco.protocol.syncer.member_states import FINISHED, Connection
+from hf_diloco.protocol.syncer.member_states import FINISHED, Connection, Standing
 from hf_diloco.protocol.syncer.members import Member, Members
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -34,6 +34,7 @@ class Traffic:
         plan: The choices in effect.
         step_seconds: The step time that the plan assumes.
         min_interval: The lower limit of the merge interval, in steps.
+        slow_links: The learners whose links need too many merge intervals for an update.
     """
 
     def __init__(self, config: SyncerConfig, members: Members) -> None:
@@ -41,6 +42,7 @@ class Traffic:
         self.step_seconds = 1.0
         self.min_interval = 0.0
         self.copies = CopyPace(config)
+        self.slow_links: set[int] = set()
         self._interval: float = config.sync_every  # at present
         self._config = config
         self._members = members
@@ -81,17 +83,21 @@ class Traffic:
             self._planned_for = links, wanted_interval, idle
             num_parameters = round(self._size_factor * self.model_bytes / 2)
             self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle, num_parameters=num_parameters)
-        for member in measured:
-            # Discarded work is lost, so one stalled update counts only by its share of the whole model.
-            share = member.upload_meter.num_full_transfers(len(member.fragments)) / len(member.fragments)
-            speedup = self.upload_plan(member).needed_speedup
-            member.is_too_slow = speedup is not None and (member.is_too_slow or speedup * share > 1)
+        self.slow_links = {member.learner_id for member in measured if self._is_slow(member)}
         well_linked = [one for one in self._members.pace_candidates if one.steps and self.upload_plan(one).is_awaited]
         self.copies.refresh(well_linked, self.step_seconds, max(wanted_interval, self.plan.min_interval))
         min_interval = max(self.plan.min_interval, self.copies.min_interval)
         if self._config.is_automatic("sync_every"):
             self.min_interval = min_interval
         self._interval = max(wanted_interval, min_interval)
+
+    def _is_slow(self, member: Member) -> bool:
+        speedup = self.upload_plan(member).needed_speedup
+        if speedup is None:
+            return False
+        # Discarded work is lost, so one stalled update counts only by its share of the whole model.
+        share = member.upload_meter.num_full_transfers(len(member.fragments)) / len(member.fragments)
+        return member.standing is Standing.TOO_SLOW or speedup * share > 1
 
     def _link_steps(self, member: Member) -> LinkSteps:
         upload = self.model_seconds(member.upload_meter.seconds_per_byte) / self.step_seconds

@@ -15,9 +15,9 @@ from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
 from hf_diloco.protocol.syncer.rounds import Rounds
-from hf_diloco.syncer.learners.hangs import HUNG_SECONDS
 from hf_diloco.syncer.status.accounting import Ledger
 
 

@@ -13,7 +13,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Event, Instruction
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
@@ -23,7 +23,6 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.admission import Admission, change_warning, difference_warning, stretch_of
-from hf_diloco.syncer.learners.deliveries import Deliveries
 from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -57,7 +56,6 @@ class SharedProgress:
         self._tape = tape
         self._schedules = Schedules(run_spec.config, rounds.members)
         self._measure = Measure(run_spec, rounds, ledger, data, time.monotonic())
-        self._deliveries = Deliveries(run_spec, rounds, self._measure, data, links, tape)
         self._missed_stop = set(missed_stop)
         self._reviewed_at = -math.inf  # the last report of training
         self._had_ended = rounds.phase is not RunPhase.TRAINING  # under an earlier syncer
@@ -65,6 +63,11 @@ class SharedProgress:
         self._reported_tokens: dict[int, int] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
         self._warned: deque[tuple[str, str]] = deque(maxlen=_MAX_WARNINGS)  # with the process, which may reconnect
+
+    @property
+    def measure(self) -> Measure:
+        """The measure of the run's progress."""
+        return self._measure
 
     def share(self, now: float) -> float:
         """Return the share of the run that is done, from 0 to 1."""
@@ -181,30 +184,20 @@ class SharedProgress:
         self._count(learner_id, report.tokens, now)
         self._measure.estimate(working, now)
         position = self._measure.position(working, member.step_seconds, now)
-        self._deliveries.review(member, now)
-        if self._must_deliver(member, now):
-            self._stop(member, "its last updates take as long as the rest of the run")
-        elif report.expects_end and not position.has_step_left:
-            self._stop(member, "the run has trained its tokens")
-        else:
+        has_trained_tokens = report.expects_end and not position.has_step_left
+        if stop := self._rounds.stop_if_due(learner_id, now, has_trained_tokens=has_trained_tokens):
+            self._links.send([learner_id], stop)
+        elif not has_trained_tokens:
             self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=report.expects_end))
         self._announce(now)
         self._warn_of_early_end(member, now)
-
-    def _must_deliver(self, member: Member, now: float) -> bool:
-        """Return whether a learner has to stop before the others. In a run by epochs, its leases end instead."""
-        if self._run_spec.length.unit is Unit.EPOCHS or not member.can_help or member.activity in FINISHED:
-            return False
-        return self._deliveries.steps_left(member, now) < 2  # it completes the step that it has begun
 
     def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
         """Pass a report to the data distribution, which leases no more than the learner can deliver in time."""
         member, now = self._rounds.members[learner_id], time.monotonic()
         max_steps = math.inf
-        if isinstance(report, ms.DataRequest):
-            self._deliveries.review(member, now)
-            if self._run_spec.length.unit is Unit.EPOCHS:
-                max_steps = self._deliveries.steps_left(member, now)
+        if isinstance(report, ms.DataRequest) and self._run_spec.length.unit is Unit.EPOCHS:
+            max_steps = self._rounds.deliveries.steps_left(member, now)
         report = self._data.take(learner_id, report, self._rounds, now, max_steps)
         self._announce(now)
         return report
@@ -217,11 +210,6 @@ class SharedProgress:
         self._reported_tokens[learner_id] = num_tokens
         if not self._schedules.is_ahead(learner_id):
             self._missed_stop.discard(learner_id)
-
-    def _stop(self, member: Member, reason: str) -> None:
-        if member.instruction is Instruction.TRAIN:
-            member.transition(Event.STOP_SENT)
-            self._links.send([member.learner_id], ms.Stop(reason=reason))
 
     def _announce(self, now: float) -> None:
         """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""

@@ -1,4 +1,4 @@
-"""Sets aside a learner whose connections keep breaking before any of its updates gets through.
+"""Recognizes a learner whose connections keep breaking before any of its updates gets through.
 
 Such a learner is never absent for long, so no timeout would release its data or let the final merges close. Like any
 learner that cannot help, it gets no data and nothing waits for it, until a connection lasts or the others leave.
@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hf_diloco.protocol.syncer.ending import MERGING
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
-from hf_diloco.protocol.syncer.rounds import Rounds
 
 
 @dataclass
@@ -23,10 +21,9 @@ class _Streak:
 
 
 class Interruptions:
-    """Sets ``Member.is_unsteady``."""
+    """Adds up the time that each learner's broken connections have wasted."""
 
-    def __init__(self, rounds: Rounds) -> None:
-        self._rounds = rounds
+    def __init__(self) -> None:
         self._streaks: dict[int, _Streak] = {}
 
     def record_lost_connection(self, member: Member, now: float) -> None:
@@ -35,15 +32,15 @@ class Interruptions:
             # One connection is never enough, however long it has lasted.
             self._streak(member).seconds += min(now - member.linked_at, _max_seconds(member) / IDLE_STEPS)
 
-    def review(self, member: Member, now: float) -> None:
-        """Decide whether a connected learner is set aside."""
+    def is_unsteady(self, member: Member, now: float) -> bool:
+        """Return whether a connected learner has failed for long, and its current connection has yet to last."""
         if member.learner_id not in self._streaks:
-            return
+            return False
         has_failed = self._streak(member).seconds >= _max_seconds(member)
         has_recovered = now >= member.linked_at + _max_seconds(member)
         if has_failed and has_recovered:
             self.forget(member.learner_id)
-        member.is_unsteady = has_failed and not has_recovered and not self._is_needed(member, now)
+        return has_failed and not has_recovered
 
     def forget(self, learner_id: int) -> None:
         """Drop the record of a learner."""
@@ -55,13 +52,6 @@ class Interruptions:
         if streak is None or streak.incarnation != member.incarnation or streak.merged != merged:
             streak = self._streaks[member.learner_id] = _Streak(member.incarnation, merged)
         return streak
-
-    def _is_needed(self, member: Member, now: float) -> bool:
-        """Return whether the other learners are too few to complete the run."""
-        members = self._rounds.members
-        nearby = [*members.present, *(members[learner_id] for learner_id in members.may_return(now))]
-        num_others = sum(other.takes_work for other in nearby if other is not member)
-        return self._rounds.phase in MERGING and num_others < self._rounds.config.min_quorum
 
 
 def _max_seconds(member: Member) -> float:

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 
 from hf_diloco.protocol.syncer.member_states import IN_ROUNDS, LINKED, RELEASED, STARTED
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
-from hf_diloco.storage.tape import Tape
 
 HUNG_SECONDS = 300.0
 
@@ -20,9 +19,8 @@ class Hangs:
     for data or for the final merges. Nothing waits for a hung learner until it shows progress again.
     """
 
-    def __init__(self, members: Mapping[int, Member], tape: Tape) -> None:
+    def __init__(self, members: Mapping[int, Member]) -> None:
         self._members = members
-        self._tape = tape
         self._alive_at: dict[int, float] = {}
 
     @property
@@ -33,28 +31,21 @@ class Hangs:
     def record_progress(self, learner_id: int, now: float) -> None:
         """Record a message that only a working learner sends."""
         self._alive_at[learner_id] = now
-        self._members[learner_id].is_hung = False
 
     def forget(self, learner_id: int) -> None:
         """Stop tracking a learner that disconnected or reconnected."""
         self._alive_at.pop(learner_id, None)
-        if learner_id in self._members:
-            self._members[learner_id].is_hung = False
 
-    def check(self, now: float) -> None:
-        """Warn once about each learner that has begun to hang."""
+    def check(self, now: float) -> dict[int, float]:
+        """Return the learners that have begun to hang, with the seconds since their last progress."""
+        found = {}
         for learner_id, member in self._members.items():
             if member.is_hung or not (is_stalled(member, now) or _owes_heartbeats(member)):
                 continue
             seconds = now - self._alive_at.setdefault(learner_id, now)
             if seconds >= max(HUNG_SECONDS, IDLE_STEPS * member.step_seconds):
-                member.is_hung = True
-                self._tape.warn(
-                    f"Learner {learner_id} appears to hang: it is connected, but has shown no progress for "
-                    f"{seconds:.0f} s. `hf-diloco launch`, `join` and `guard` kill a hung learner after "
-                    "HF_DILOCO_HANG_TIMEOUT_SECONDS and log its stacks. If it was started otherwise, restart it.",
-                    [learner_id],
-                )
+                found[learner_id] = seconds
+        return found
 
     def notes(self, now: float) -> dict[int, str]:
         """Return the status note of each hung learner."""

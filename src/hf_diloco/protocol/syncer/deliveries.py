@@ -9,33 +9,22 @@ from __future__ import annotations
 
 import math
 
-from hf_diloco.links.base import SyncerLinks
-from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
-from hf_diloco.protocol.syncer.member_states import Activity
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member
-from hf_diloco.protocol.syncer.rounds import Rounds
-from hf_diloco.storage.run_length import Unit
-from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.tape import Tape
-from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.learners.measure import Measure
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member, Members
+from hf_diloco.protocol.syncer.traffic import Traffic
+from hf_diloco.protocol.syncer.workload import Workload
 
 
 class Deliveries:
     """Decides how much more each learner should train. Amounts of work are shares of the run."""
 
-    def __init__(
-        self, run_spec: RunSpec, rounds: Rounds, measure: Measure, data: Distribution, links: SyncerLinks, tape: Tape
-    ) -> None:
-        self._run_spec = run_spec
-        self._rounds = rounds
-        self._measure = measure
-        self._data = data
-        self._links = links
-        self._tape = tape
-        self._told: dict[int, str] = {}  # by learner, the process that knows why it cannot help
+    def __init__(self, config: SyncerConfig, members: Members, traffic: Traffic, workload: Workload) -> None:
+        self._config = config
+        self._members = members
+        self._traffic = traffic
+        self._workload = workload
 
     def steps_left(self, member: Member, now: float) -> float:
         """Return how many more steps a learner can take without delaying the end."""
@@ -48,40 +37,29 @@ class Deliveries:
         if not quicker:
             return math.inf
         # The last updates of each learner queue behind one that is in transit.
-        upload_seconds = self._rounds.traffic.upload_seconds
+        upload_seconds = self._traffic.upload_seconds
         seconds += upload_seconds(member) - min(map(upload_seconds, quicker))
-        work = self._work_left(member, now) - self._work_within(seconds, quicker)
-        step_seconds = member.step_seconds if member.steps else self._rounds.traffic.step_seconds
-        return work / self._combined([self._measure.share_per_second(one) for one in (member, *quicker)]) / step_seconds
+        work = self._workload.share_left(member, now) - self._work_within(seconds, quicker)
+        step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
+        return work / self._combined([self._share_per_second(one) for one in (member, *quicker)]) / step_seconds
 
-    def review(self, member: Member, now: float) -> None:
-        """Decide whether a learner is too late, and tell both terminals if it cannot help."""
-        if self._rounds.phase is not RunPhase.TRAINING or self._rounds.members.suspended_until is not None:
-            return
-        member.is_too_late = self._is_too_late(member, now)
-        if member.can_help or self._told.get(member.learner_id) == member.incarnation:
-            return
-        self._told[member.learner_id] = member.incarnation
-        reason = "its updates would arrive after the end of the run"
-        needed_speedup = self._rounds.traffic.upload_plan(member).needed_speedup
-        if needed_speedup is not None:
-            reason = f"it must be {needed_speedup:.1f} times as fast"
-        text = (
-            f"The link of learner {member.learner_id} is too slow to help: {reason}. It gets no data and its steps are "
-            "not merged, unless the link improves or the others leave. You can stop it without harming the run."
-        )
-        self._tape.warn(text, [member.learner_id])
-        self._links.send([member.learner_id], ms.Notice(text=text))
+    def must_stop(self, member: Member, now: float) -> bool:
+        """Return whether a learner has to stop before the others. In a run by epochs, its leases end instead."""
+        if self._workload.counts_epochs or not member.can_help or member.activity in FINISHED:
+            return False
+        # It completes the step that it has begun.
+        return self.steps_left(member, now) < 2
 
-    def _is_too_late(self, member: Member, now: float) -> bool:
+    def is_too_late(self, member: Member, now: float) -> bool:
+        """Return whether the others could repeat a learner's work, and do the rest, before its updates arrive."""
         seconds = self._delivery_seconds(member)
         quicker = self._quicker(member, seconds, now)
         if not quicker:
             return False
-        work = self._work_left(member, now)
+        work = self._workload.share_left(member, now)
         if member.can_help and member.steps:
             settled_steps = max(min(held.merged_steps for held in member.fragments), member.discarded_steps)
-            work += max(member.steps - settled_steps, 0) * self._measure.share_of_step(member)
+            work += max(member.steps - settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
                 num_left = sum(member.fragments[index].merged_steps < member.steps for index in member.to_merge)
                 seconds = self._upload_seconds(member, num_left - 1)
@@ -89,17 +67,16 @@ class Deliveries:
 
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
         """Return the others that could deliver the work of ``member`` in under ``seconds``, if they are a quorum."""
-        config, unit = self._run_spec.config, self._run_spec.length.unit
-        seconds -= config.overlap_steps * self._rounds.traffic.step_seconds
+        config = self._config
+        seconds -= config.overlap_steps * self._traffic.step_seconds
         if seconds <= 0 or not accepts_late_updates(config):
             return []
         quicker = [
             other
-            for other in self._rounds.members.connected()
+            for other in self._members.connected()
             if other is not member and _takes_work(other, now) and self._delivery_seconds(other) < seconds
         ]
-        if unit is Unit.EPOCHS:
-            quicker = [other for other in quicker if self._data.is_shared(member, other)]
+        quicker = [other for other in quicker if self._workload.shares_data(member, other)]
         return quicker if len(quicker) >= config.min_quorum else []
 
     def _delivery_seconds(self, member: Member) -> float:
@@ -107,23 +84,19 @@ class Deliveries:
         return self._upload_seconds(member, len(member.fragments))
 
     def _upload_seconds(self, member: Member, num_updates: int) -> float:
-        return self._rounds.traffic.upload_seconds(member) * member.upload_meter.num_full_transfers(num_updates)
+        return self._traffic.upload_seconds(member) * member.upload_meter.num_full_transfers(num_updates)
 
-    def _work_left(self, member: Member, now: float) -> float:
-        if self._run_spec.length.unit is Unit.EPOCHS:
-            return self._data.share_left(member.learner_id)
-        return 1 - self._measure.share(now)
+    def _share_per_second(self, member: Member) -> float:
+        return self._workload.share_of_step(member) / member.step_seconds
 
     def _work_within(self, seconds: float, members: list[Member]) -> float:
         """Return the work that learners can train and deliver in the given time."""
-        amounts = [
-            self._measure.share_per_second(one) * max(seconds - self._delivery_seconds(one), 0) for one in members
-        ]
+        amounts = [self._share_per_second(one) * max(seconds - self._delivery_seconds(one), 0) for one in members]
         return self._combined(amounts)
 
     def _combined(self, amounts: list[float]) -> float:
         """Return how far learners advance the run together. A run by steps follows the fastest."""
-        return max(amounts) if self._run_spec.length.unit is Unit.STEPS else sum(amounts)
+        return max(amounts) if self._workload.counts_steps else sum(amounts)
 
 
 def _takes_work(member: Member, now: float) -> bool:
