@@ -35,7 +35,7 @@ def branch(
 
     saved = create_branch(parent, new_run_dir, at)
     where = f"--run-dir {shlex.quote(str(new_run_dir))}"
-    unit = saved.run_spec.length.unit
+    unit = saved.run_spec.length.unit.given
     length = f"{unit.value} {unit.name}"
     typer.echo(f"Created {new_run_dir} from step {at:,} of {run_dir}. Give its learners their own output directory.")
     if unit is Unit.TOKENS:

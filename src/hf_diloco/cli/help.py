@@ -18,11 +18,11 @@ COMMAND_GROUPS = {
 COMMON_OPTIONS = {
     "launch": (
         "num_learners", "gpus_per_learner", "accelerate_config", "run_dir", "resume", "restart", "epochs", "module",
-        "listen", "preset", "eval_every", "mirror",
+        "recipe_learners", "listen", "preset", "eval_every", "mirror",
     ),
     "syncer": (
         "run_dir", "listen", "advertise", "expected_learners", "total_steps", "total_tokens", "preset", "eval_every",
-        "mirror", "report_to",
+        "recipe_learners", "mirror", "report_to",
     ),
     "chaos": (
         "num_learners", "minutes", "every_seconds", "kinds", "seed", "compare", "step_seconds", "accelerate_config",

@@ -39,6 +39,7 @@ _PANELS = {
         "start_timeout_seconds",
         "total_steps",
         "total_tokens",
+        "recipe_learners",
         "lr_scale",
         "num_shards",
         "finish_wait_seconds",

@@ -266,6 +266,12 @@ class SyncerConfig:
         "Your own outer optimizer, as module:function. The function takes a list of parameters and returns a PyTorch "
         "optimizer. Like outer_lr, it changes other defaults. Default: SGD with outer_lr and outer_momentum.",
     )
+    recipe_learners: int | None = _setting(
+        None,
+        "The script's batch, learning rate and length were chosen for this many learners like the first; pass 1 for a "
+        "script that works on one machine. Learners then divide its gradient accumulation, scale the optimizer for "
+        "the rest, and share its max_steps. Default: each learner adds its whole batch, as under DDP.",
+    )
     # `dataclasses.replace` passes this on to the copy. Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
     _origin: InitVar = None  # type: ignore[type-arg]
 

@@ -268,10 +268,10 @@ class DiLoCo:
         set_pass_length(loader, None)
         return data.batches(num_skipped) if data and is_training else None
 
-    def _backward(self, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
         if self._session and self._session.data:
             self._session.data.mark_trained()
-        return backward(*args, **kwargs)
+        return backward(self._session.scaled(loss) if self._session else loss, **kwargs)
 
     def _check_scheduler(self) -> None:
         """Warn if ``scheduler.step()`` was not called after the first optimizer step."""

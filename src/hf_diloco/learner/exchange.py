@@ -202,8 +202,15 @@ class Exchange:
         with self._changed:
             return self.progress.plan_schedule(num_new_steps)
 
+    def record_whole_steps(self) -> None:
+        with self._changed:
+            self.send(self.progress.record_whole_steps())
+
     def record_schedule(self, schedule: Schedule) -> None:
         with self._changed:
+            # The syncer counts the steps of a report with the share that was acknowledged last.
+            if schedule.batch_share != self.progress.schedule.batch_share and self.progress.has_trained:
+                self.send(self.progress.report())
             self.send(self.progress.record_schedule(schedule))
 
     def complete_boundary(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:

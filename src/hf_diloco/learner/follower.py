@@ -59,6 +59,9 @@ class Follower(Rank):
     def report_alive(self) -> None:
         """Do nothing, because only rank 0 is connected to the syncer."""
 
+    def report_whole_steps(self) -> None:
+        """Do nothing, because only rank 0 is connected to the syncer."""
+
     def is_best(self, score: float) -> bool:
         """Return whether the evaluation score on rank 0 is the best of the run so far."""
         return self._ranks.any(False)

@@ -46,7 +46,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.life_cycle import OVER, Stage
 from hf_diloco.protocol.learner.state import Operation
 from hf_diloco.protocol.message_json import to_wire
-from hf_diloco.protocol.schedule import Schedule, TrainingSpec
+from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +82,7 @@ class Leader(Rank):
         resumed_from: The run key that the checkpoint holds.
         work_record: The result of :meth:`work_record` in the learner's last checkpoint.
         training: The settings of the optimizer and its scheduler, which the syncer compares with those of the run.
+        step: The size of an optimizer step, and how it can adapt to a recipe.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class Leader(Rank):
         resumed_from: str = "",
         work_record: str = "",
         training: TrainingSpec | None = None,
+        step: StepSpec | None = None,
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
@@ -136,6 +138,7 @@ class Leader(Rank):
             has_base_files=has_offer(parameters.model),
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=training,
+            step=step or StepSpec(),
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
@@ -365,6 +368,9 @@ class Leader(Rank):
 
     def report_alive(self) -> None:
         self._exchange.send(ms.Alive())
+
+    def report_whole_steps(self) -> None:
+        self._exchange.record_whole_steps()
 
     def evaluates(self) -> bool:
         if evaluates := super().evaluates():

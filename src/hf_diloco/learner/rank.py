@@ -96,13 +96,28 @@ class Rank(ABC):
         return self._welcome.total_tokens if self._welcome else None
 
     @property
+    def has_recipe(self) -> bool:
+        """Whether the run has ``recipe_learners``."""
+        return self._welcome is not None and self._welcome.has_recipe
+
+    @property
+    def recipe_steps(self) -> int | None:
+        """The length of the run, if it is set in steps of a recipe that the learners share."""
+        return self._welcome.recipe_steps if self._welcome else None
+
+    @property
+    def ends_by_progress(self) -> bool:
+        """Whether the progress of :attr:`schedule` ends training."""
+        return self._welcome is not None and self._welcome.ends_by_progress
+
+    @property
     def schedule(self) -> Schedule:
         """The run's schedule as of the current step, identical across ranks."""
         return self._scaling.schedule
 
     def _continues(self) -> bool:
         """Return whether the run has a step left. The learner only estimates the tokens, so the syncer decides."""
-        if self.total_tokens and not self.schedule.has_step_left:
+        if self.ends_by_progress and not self.schedule.has_step_left:
             return self._wait_for_tokens()
         return self.global_step < self.total_steps
 
@@ -329,6 +344,10 @@ class Rank(ABC):
     @abstractmethod
     def report_alive(self) -> None:
         """Tell the syncer that the training thread does not hang. Unlike the other methods, any thread may call it."""
+
+    @abstractmethod
+    def report_whole_steps(self) -> None:
+        """Tell the syncer that the training loop cannot divide its gradient accumulation."""
 
     @abstractmethod
     def is_best(self, score: float) -> bool:

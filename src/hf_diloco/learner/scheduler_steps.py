@@ -1,7 +1,8 @@
-"""Converts the progress of a run by epochs or tokens into a step of the script's scheduler.
+"""Converts the progress of a run by epochs, tokens or recipe steps into a step of the script's scheduler.
 
 ``phases`` are the steps of the warm-up and of the final decay, or 0 for one that is a share of the run. A phase that is
-given in steps takes that many global steps, as it does under DDP. The rest of the schedule makes up the difference.
+given in steps takes that many global steps, as it does under DDP. With ``recipe_learners``, it covers the examples of
+that many steps of the recipe instead. The rest of the schedule makes up the difference.
 """
 
 from __future__ import annotations
@@ -10,6 +11,11 @@ import math
 
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import Schedule
+
+
+def step_by_recipe(schedule: Schedule) -> int:
+    """Return the step of the scheduler in a run whose length is set in steps of a recipe."""
+    return round(schedule.progress * schedule.recipe_steps * schedule.stretch)
 
 
 def step_by_tokens(schedule: Schedule, total: int, global_step: int, phases: tuple[int, int]) -> int:
@@ -29,17 +35,20 @@ def step_by_epochs(
     if schedule.num_datasets <= 1:
         position = max(position, num_read)
     step, total = own.steps_until(position), own.steps_until(limit)
-    if schedule.num_datasets or global_step < step:  # the only learner repeats the rates of the steps that it has lost
+    # The only learner repeats the rates of the steps that it has lost.
+    if schedule.num_datasets or schedule.recipe_steps or global_step < step:
         step = _with_phases(step, total, schedule._replace(progress=position / limit), global_step, phases)
     return max(min(step, total - 1), 0)
 
 
-def _with_phases(step: int, total: int, schedule: Schedule, global_step: int, phases: tuple[int, int]) -> int:
+def _with_phases(step: int, total: int, schedule: Schedule, global_step: float, phases: tuple[int, int]) -> int:
     warmup_steps, decay_steps = phases
     if not any(phases) or step >= total:
         return step
+    if schedule.recipe_steps:
+        global_step = step * schedule.recipe_steps / total
     if global_step <= warmup_steps:
-        return global_step
+        return int(global_step)
     if decay_steps and schedule.decay_share:  # the rate is constant between the two phases
         share_left = min((1 - schedule.progress) / schedule.decay_share, 1)
         return total - round(share_left * decay_steps)

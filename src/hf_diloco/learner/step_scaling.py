@@ -10,13 +10,14 @@ from typing import Any
 import torch
 
 from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.learner.momentum import MomentumScaling
 from hf_diloco.learner.warm_up import around_steps, change_rates, restore_rates
 from hf_diloco.learner.weight_decay import scale_weight_decay
 from hf_diloco.protocol.schedule import Schedule
 
 
 class StepScaling:
-    """Multiplies the learning rate and the weight decay by the factors of :attr:`schedule`.
+    """Adapts the learning rate, the weight decay and the momentum to :attr:`schedule`.
 
     They are only scaled inside ``optimizer.step``. Schedulers and checkpoints keep the script's values, so a learner
     that resumes does not apply a factor twice.
@@ -42,6 +43,11 @@ class StepScaling:
         self._hooks.callback(restore_rates, optimizer)  # the last step may have raised an exception
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
         self._hooks.callback(around_steps(optimizer, before=self._scale_rates, after=lambda: restore_rates(optimizer)))
+        momentum = MomentumScaling(optimizer)
+        self._hooks.callback(momentum.restore)
+        self._hooks.callback(
+            around_steps(optimizer, before=lambda: momentum.scale(self.schedule.momentum_power), after=momentum.restore)
+        )
 
     def end(self) -> None:
         """Stop scaling. Safe to call more than once."""

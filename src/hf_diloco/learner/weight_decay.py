@@ -63,14 +63,17 @@ def uses_muon(optimizer: Any) -> bool:
     return _is_muon(optimizer) or any(map(_is_muon_group, getattr(optimizer, "param_groups", ())))
 
 
-def _unwrapped(optimizer: Any) -> Any:
-    while getattr(optimizer, "optimizer", None) is not None:  # the wrappers of Accelerate and ZeRO
+def unwrap_optimizer(optimizer: Any) -> Any:
+    """Return the optimizer inside the wrappers of Accelerate and ZeRO."""
+    while getattr(optimizer, "optimizer", None) is not None:
         optimizer = optimizer.optimizer
     return optimizer
 
 
 def _is_muon(optimizer: Any) -> bool:
-    return "muon" in type(_unwrapped(optimizer)).__name__.lower()  # its implementations share no base class or option
+    return (
+        "muon" in type(unwrap_optimizer(optimizer)).__name__.lower()
+    )  # its implementations share no base class or option
 
 
 def _is_muon_group(group: dict[str, Any]) -> bool:
@@ -81,7 +84,9 @@ def _is_muon_group(group: dict[str, Any]) -> bool:
 def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
     """Return the groups to scale. SGD does not normalize the gradient, and an L2 penalty is normalized with it."""
     is_muon = _is_muon(optimizer)
-    is_adamw = getattr(_unwrapped(optimizer), "adam_w_mode", True)  # DeepSpeed keeps this option outside the groups
+    is_adamw = getattr(
+        unwrap_optimizer(optimizer), "adam_w_mode", True
+    )  # DeepSpeed keeps this option outside the groups
 
     def is_decoupled(group: dict[str, Any]) -> bool:
         return bool(_is_muon_group(group) or (is_adamw if "betas" in group else is_muon))

@@ -11,6 +11,9 @@ from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig, given_settings
 def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> None:
     """Pass a summary of the algorithm to ``message``, and a notice if one setting has changed others."""
     message(f"Algorithm: {_merges(config)}; {_outer_optimizer(config)}; {_transfers(config)}.")
+    if config.recipe_learners is not None:
+        learners = "one learner" if config.recipe_learners == 1 else f"{config.recipe_learners} learners"
+        message(f"The learners share the batch and the length that the script has on {learners} (--recipe-learners).")
     if config.lr_scale != 1:
         message(f"The learning rate of all learners is multiplied by {config.lr_scale:g} (--lr-scale).")
     causes = [_flag(name) for name in OUTER_SETTINGS if name in given_settings(config)]

@@ -15,7 +15,7 @@ from hf_diloco.core.spans import Spans
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
 from hf_diloco.protocol.saved_work import SavedWork, Work
-from hf_diloco.protocol.schedule import Schedule, TrainingSpec
+from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
 EXACT_FORMAT = "exact"  # of a lagging learner's last download; see algorithm/grid.py
@@ -129,6 +129,7 @@ class Hello:
     saved_work: SavedWork | None = None  # It offers the work of its checkpoint until it has global parameters.
     training: TrainingSpec | None = None  # This is `None` if the optimizer is unknown.
     schedule: tuple[Schedule, int] | None = None  # This repeats its last `ScheduleApplied`, which may be lost.
+    step: StepSpec = field(default_factory=StepSpec)
     stands_for: int = 0  # In a simulation, a small model gets the limits of one with this many parameters.
 
     @property
@@ -295,6 +296,11 @@ class WasReset:
 
 
 @dataclass(frozen=True, kw_only=True)
+class WholeSteps:
+    """Reports that the training loop accumulates by its own count, so that it cannot follow a `batch_share`."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ScheduleApplied:
     """Acknowledges a :class:`SetSchedule`, and reports when it took effect, so that a replay can repeat it."""
 
@@ -360,6 +366,7 @@ class DataRequest(DataReport):
     wants_bookmark: bool = False
     attempt: DataFault | None = None  # These watched positions are in use, and are blamed if the process is lost.
     faults: tuple[DataFault, ...] = ()  # These faults have occurred since the last request.
+    step_size: int = 0  # The learner now reads this many positions per step. With 0, that is unchanged.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -419,6 +426,13 @@ class Welcome(Stamped):
     total_tokens: int | None = None  # If this is set, `Schedule.progress` ends training instead of `total_steps`.
     probe_bytes: int = 0  # The learner should send probes of this size.
     has_explicit_steps: bool = False  # `total_steps` was given, instead of inferred from epochs or a scheduler.
+    recipe_steps: int | None = None  # The run trains this many steps of its recipe, and ends as one by tokens does.
+    has_recipe: bool = False  # The run has `recipe_learners`.
+
+    @property
+    def ends_by_progress(self) -> bool:
+        """Whether `Schedule.progress` ends training."""
+        return bool(self.total_tokens or self.recipe_steps)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -653,7 +667,7 @@ class ShardControl(Stamped):
 Message = (
     Hello | SupplyFragment | SupplyConstant | SupplyFile | Supplied | Progress | Update | Applied | WasReset | NeedFull
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
-    | SetSchedule | ScheduleApplied | TrainedExamples | OfferBase | Probe
+    | SetSchedule | ScheduleApplied | WholeSteps | TrainedExamples | OfferBase | Probe
     | Welcome | SendValues | SendProbes | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying

@@ -29,8 +29,22 @@ class TrainingSpec(NamedTuple):
     uses_muon: bool = False  # for at least one parameter group
 
 
+class StepSpec(NamedTuple):
+    """The optimizer step of a training script, and the ways in which it can adapt to a recipe.
+
+    Attributes:
+        num_examples: The examples of a step over all ranks, or 0 if that is unknown.
+        num_parts: The batches that it accumulates, or 1 if none of them can be left out.
+        is_scalable: Whether the optimizer may be scaled with the combined batch.
+    """
+
+    num_examples: int = 0
+    num_parts: int = 1
+    is_scalable: bool = False
+
+
 class Schedule(NamedTuple):
-    """How a learner adapts its script's learning rate, weight decay and gradient clipping to the run."""
+    """How a learner adapts its script's batch, optimizer and gradient clipping to the run."""
 
     rate_factor: float = 1.0
     decay_factor: float = 1.0
@@ -43,6 +57,15 @@ class Schedule(NamedTuple):
     decay_share: float = 0.0  # of the run, which `TrainingSpec.decay_steps` take
     num_datasets: float = 0.0  # in a run by epochs that has several learners
     keeps_gradient_norm: float = 0.0  # 0 or 1, because ranks share a schedule as floats; see algorithm/clipping.py
+    # The remaining fields change only with `recipe_learners`. See algorithm/batch_scaling.py.
+    batch_share: float = 1.0  # The learner trains this part of its script's step.
+    batch_growth: float = 1.0
+    momentum_power: float = 1.0
+    recipe_steps: float = 0.0  # The recipe would take this many steps for the whole run. It is 0 if unknown.
+
+    def part_of(self, count: int) -> int:
+        """Return how many of the batches or examples of its script's step the learner trains."""
+        return max(round(count * self.batch_share), 1)
 
     @property
     def has_step_left(self) -> bool:

@@ -208,6 +208,8 @@ class Recording:
         self.config = replace(
             self.config, num_fragments=event.num_fragments, total_steps=event.total_steps, num_shards=event.num_shards
         )
+        if event.counts_global_steps:  # with a recipe, the explicit steps would mean those of the recipe
+            self.config = replace(self.config, recipe_learners=None)
         self.timelines = [self._spool.queue(Merge | Restart) for _ in range(event.num_fragments)]
         self._recipients = [self._spool.queue(None) for _ in range(event.num_fragments)]
         if event.shapes is UNSET:

@@ -72,6 +72,8 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
         )
     if config.total_tokens is not None or config.lr_scale != 1:
         raise ConfigError("A simulation takes its length from --total-steps. Omit --total-tokens and --lr-scale.")
+    if config.recipe_learners is not None:
+        raise ConfigError("A simulation trains no model, so it has no recipe. Omit --recipe-learners.")
     total_steps = config.total_steps or 0
     tape = Tape(path)
     models = [TokenCounter(config.num_fragments) for _ in range(cluster.num_learners)]

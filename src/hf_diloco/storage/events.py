@@ -50,6 +50,7 @@ class Layout(Event, kw_only=True, tag="layout"):
     num_parameters: int = 0
     shapes: dict[str, tuple[int, ...]] | UnsetType | None = UNSET  # None: simulated; unset: not recorded
     adapters: tuple[str, ...] = ()
+    counts_global_steps: bool | None = None  # The run ends at the global step `total_steps`. Earlier tapes have None.
 
 
 class Values(Event, kw_only=True, tag="values"):

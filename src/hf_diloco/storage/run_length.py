@@ -15,11 +15,23 @@ from typing import NamedTuple
 
 
 class Unit(Enum):
-    """A unit of length. Its value is the option that sets a length in it."""
+    """A unit of length. The value of its :attr:`given` unit is the option that sets a length in it."""
 
     EPOCHS = "--epochs"  # of distributed data; epochs that each learner counts by itself are converted to steps
     STEPS = "--total-steps"
     TOKENS = "--total-tokens"
+    # With `recipe_learners`, all learners together train the examples of the recipe's steps.
+    RECIPE_STEPS = "recipe steps"
+
+    @property
+    def given(self) -> Unit:
+        """The unit in which the user gives such a length."""
+        return Unit.STEPS if self is Unit.RECIPE_STEPS else self
+
+    @property
+    def follows_tokens(self) -> bool:
+        """Whether the progress is measured by the tokens that all learners have trained."""
+        return self in (Unit.TOKENS, Unit.RECIPE_STEPS)
 
 
 class RunLength(NamedTuple):
@@ -29,5 +41,5 @@ class RunLength(NamedTuple):
     amount: float
 
     def __str__(self) -> str:
-        name = self.unit.name.lower()
+        name = self.unit.given.name.lower()
         return f"{self.amount:,.15g} {name.removesuffix('s') if self.amount == 1 else name}"

@@ -21,6 +21,7 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_length import RunLength, Unit
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
+_OPTIONAL = ("training_key", "estimated_steps", "decay_share", "reported_tokens", "reported_recipe_steps")
 
 
 @renamed(objection="rejection_reason", lengthen="extend")
@@ -38,6 +39,9 @@ class RunSpec:
     training_key: str = ""  # the run key at the time when `hello.training` was set
     estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
     decay_share: float = 0.0  # see `Schedule`
+    # The learners have reported these tokens for these steps of the recipe, which converts between the two.
+    reported_tokens: int = 0
+    reported_recipe_steps: float = 0.0
 
     rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")
 
@@ -69,9 +73,7 @@ class RunSpec:
             "config": config_to_dict(self.config),
             "hello": to_wire(self.hello),
             "learner_id": self.learner_id,
-            "training_key": self.training_key,
-            "estimated_steps": self.estimated_steps,
-            "decay_share": self.decay_share,
+            **{name: getattr(self, name) for name in _OPTIONAL},
         }
 
     @classmethod
@@ -81,7 +83,7 @@ class RunSpec:
         hello = from_wire(values["hello"])
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments, adapters=hello.adapters)
-        optional = {name: values[name] for name in ("training_key", "estimated_steps", "decay_share") if name in values}
+        optional = {name: values[name] for name in _OPTIONAL if name in values}
         return cls(config, layout, hello, int(values["learner_id"]), **optional)
 
     @property
@@ -94,7 +96,19 @@ class RunSpec:
         """The number of tokens, epochs or steps that the run trains."""
         if self.config.total_tokens:
             return RunLength(Unit.TOKENS, self.config.total_tokens)
-        return RunLength(Unit.EPOCHS, self.num_epochs) if self.num_epochs else RunLength(Unit.STEPS, self.last_step)
+        if self.num_epochs:
+            return RunLength(Unit.EPOCHS, self.num_epochs)
+        # Learners that count the epochs of their own shards share the work already.
+        counts_own_epochs = self.hello.steps_from_epochs and self.hello.data is None
+        if self.config.recipe_learners and self.config.total_steps and not counts_own_epochs:
+            return RunLength(Unit.RECIPE_STEPS, self.config.total_steps)
+        return RunLength(Unit.STEPS, self.last_step)
+
+    def recipe_steps_after(self, num_tokens: float) -> float | None:
+        """Return the recipe's step once the run has trained ``num_tokens``, or None if no report tells that yet."""
+        if not self.reported_tokens:
+            return None if num_tokens else self.hello.resumed_at
+        return self.hello.resumed_at + num_tokens / self.reported_tokens * self.reported_recipe_steps
 
     @property
     def last_step(self) -> int:
@@ -106,13 +120,16 @@ class RunSpec:
         """Return this run with another length in the same unit. Explicit steps override the learners' own epochs."""
         unit, previous = self.length
         resized = dataclasses.replace(self, decay_share=0.0)
-        if unit is Unit.STEPS:
-            from_epochs = self.hello.steps_from_epochs and not is_explicit
+        if unit.follows_tokens:
+            resized.estimated_steps = math.ceil(self.last_step * max(amount / previous, 1))
+        if unit.given is Unit.STEPS:
+            # With a recipe, explicit steps would be another unit than the learners' own epochs.
+            keeps_unit = unit is Unit.STEPS and self.config.recipe_learners is not None
+            from_epochs = self.hello.steps_from_epochs and (keeps_unit or not is_explicit)
             resized.hello = dataclasses.replace(self.hello, total_steps=int(amount), steps_from_epochs=from_epochs)
             resized.config = dataclasses.replace(self.config, total_steps=int(amount))
         elif unit is Unit.TOKENS:
             resized.config = dataclasses.replace(self.config, total_tokens=int(amount))
-            resized.estimated_steps = math.ceil(self.last_step * max(amount / previous, 1))
         else:
             assert self.hello.data is not None
             resized.hello = dataclasses.replace(self.hello, data=self.hello.data._replace(num_epochs=amount))
@@ -146,18 +163,22 @@ class RunSpec:
             num_parameters=self.layout.num_parameters,
             shapes=None if is_simulated else dict(self.layout.shapes),
             adapters=self.hello.adapters,
+            counts_global_steps=self.length.unit is Unit.STEPS,
         )
 
     def welcome(self, incarnation: int, outer_step: int, plan: DataPlan | None = None) -> Welcome:
         """Build the ``Welcome`` message for an admitted learner."""
         config = self.config
         assert config.total_steps is not None
+        unit = Unit.EPOCHS if plan and plan.spec.num_epochs else self.length.unit
         return Welcome(
             incarnation=incarnation,
             num_fragments=config.num_fragments,
             sync_every=config.sync_every,
             outer_step=outer_step,
-            total_steps=UNLIMITED if config.total_tokens or (plan and plan.spec.num_epochs) else config.total_steps,
+            total_steps=UNLIMITED if unit.follows_tokens or (plan and plan.spec.num_epochs) else config.total_steps,
+            recipe_steps=config.total_steps if unit is Unit.RECIPE_STEPS else None,
+            has_recipe=config.recipe_learners is not None,
             total_tokens=config.total_tokens,
             has_explicit_steps=not (self.hello.steps_from_epochs or config.total_tokens),
             on_arrival=config.on_arrival,
@@ -182,7 +203,7 @@ class RunSpec:
         """
         assert self.config.total_steps is not None
         sets_length = learner_id == self.learner_id and self.hello.steps_from_epochs and hello.steps_from_epochs
-        if not sets_length or self.num_epochs or (hello.total_steps or 0) <= self.config.total_steps:
+        if not sets_length or self.length.unit is not Unit.STEPS or (hello.total_steps or 0) <= self.config.total_steps:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True

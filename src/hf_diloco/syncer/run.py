@@ -308,6 +308,8 @@ class RunCoordinator:
                 self._on_progress(learner_id, message)
             case ms.ScheduleApplied():
                 self.progress.acknowledge(learner_id, message)
+            case ms.WholeSteps() if self.progress.recipe is not None:
+                self.progress.recipe.keep_whole(learner_id)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
                 self._handle(learner_id, self.progress.take_data_report(learner_id, message))

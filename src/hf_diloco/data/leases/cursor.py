@@ -247,6 +247,7 @@ class DataCursor:
         """Return a request for more training data, or ``None`` if no request is needed yet."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
+        self._stock.step_size = progress.schedule.part_of(self.spec.step_size)
         outlook = self._outlook(progress)
         if not (self._must_request or self.has_news):
             is_early = not outlook.num_new and now < self._requested_at + _POLL_SECONDS
@@ -270,6 +271,7 @@ class DataCursor:
             wants_bookmark=2 * (self.num_steps - self._bookmark_step) >= sync_every,
             attempt=self._attempt if self.has_attempt else None,
             faults=tuple(self._faults),
+            step_size=self._stock.step_size,
             **wanted._asdict(),
         )
         self._faults, self.has_news = [], False

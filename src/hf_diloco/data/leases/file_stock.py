@@ -49,12 +49,11 @@ class FileStock(Stock):
     """
 
     def __init__(self, spec: DataSpec, plan: DataPlan) -> None:
-        super().__init__()
+        super().__init__(spec.step_size)
         assert spec.shards is not None
         assert plan.spec.shards is not None
         self._files = files = spec.shards.as_version(plan.spec.shards.version)
         sources = range(len(files.keys))
-        self._step_size = spec.step_size
         self._block_size = plan.spec.step_size  # in which learners divide a shared file during an outage
         self._max_open = max(plan.num_open_shards // len(sources), 1)
         self._holdings = {Need(reader, source): _Holding() for source in sources for reader in range(files.num_readers)}
@@ -133,7 +132,7 @@ class FileStock(Stock):
         return size_of(spans)
 
     def is_due(self, outlook: Outlook) -> bool:
-        is_low = _REQUESTS_PER_LEAD * outlook.num_new >= self._lead_steps(outlook) * self._step_size
+        is_low = _REQUESTS_PER_LEAD * outlook.num_new >= self._lead_steps(outlook) * self.step_size
         is_half_used = any(2 * size_of(one.held) < one.num_wanted for one in self._holdings.values())
         return is_low or bool(self._starved or self._ends) or (is_half_used and outlook.num_new > 0)
 
@@ -142,7 +141,7 @@ class FileStock(Stock):
 
     def request(self, outlook: Outlook) -> Wanted:
         lead_steps = self._lead_steps(outlook)
-        num_examples = lead_steps * self._step_size / self._files.num_readers + self._files.num_prefetched
+        num_examples = lead_steps * self.step_size / self._files.num_readers + self._files.num_prefetched
         num_open = min(1 + self._num_steps // _STEPS_PER_OPENING, self._max_open)
         wants = []
         for need, holding in self._holdings.items():
@@ -157,7 +156,7 @@ class FileStock(Stock):
                 num_files=num_files,
                 held=tuple(holding.held),
                 preprocess_seconds=self._preprocess_seconds[need.source] / max(self._num_preprocessed[need.source], 1),
-                train_seconds=outlook.step_seconds / self._step_size,
+                train_seconds=outlook.step_seconds / self.step_size,
             )
             wants.append(want)
         ends = tuple(end.position for end in self._ends if not end.is_error)

@@ -154,6 +154,7 @@ class DataLedger:
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
         self._requested_at[learner_id] = now
+        reader.step_size = request.step_size or reader.step_size
         self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
         peers = self._active(reader.dataset) | {learner_id: reader}
         is_set_aside = learner_id in members and not members[learner_id].can_help

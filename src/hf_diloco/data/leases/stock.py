@@ -35,7 +35,8 @@ class Wanted(NamedTuple):
 class Stock(ABC):
     """Holds leases, and falls back on spare positions when the syncer does not answer in time."""
 
-    def __init__(self) -> None:
+    def __init__(self, step_size: int) -> None:
+        self.step_size = step_size
         self._unleased = SpanSet()  # taken from the spare positions since the last request
 
     @property
@@ -77,9 +78,8 @@ class RangeStock(Stock):
     """
 
     def __init__(self, spec: DataSpec, step_size: int) -> None:
-        super().__init__()
+        super().__init__(step_size)
         self._spec = spec
-        self._step_size = step_size
         self._leased = SpanQueue()
         self._spare: Iterator[Span] = iter(())
         self._lease: DataLease | None = None
@@ -124,7 +124,7 @@ class RangeStock(Stock):
         return Wanted(max(self._lead(outlook) - len(self._leased), 0), self.is_denied(outlook))
 
     def _lead(self, outlook: Outlook) -> int:
-        return min(outlook.lead_steps * self._step_size, outlook.steps_left * self._step_size - outlook.num_allotted)
+        return min(outlook.lead_steps * self.step_size, outlook.steps_left * self.step_size - outlook.num_allotted)
 
 
 def _own_share(spare: Spare, spec: DataSpec, used: SpanSet) -> Iterator[Span]:

@@ -288,8 +288,9 @@ class AttachedLoop:
 
     def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
         self._has_trained = True
-        run = partial(backward, loss, **kwargs)
-        return run() if self.training is None else self.training.backward(run, loss)
+        if self.training is None:
+            return backward(loss, **kwargs)
+        return self.training.backward(partial(backward, self.training.session.scaled(loss), **kwargs), loss)
 
     def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         training = self.training

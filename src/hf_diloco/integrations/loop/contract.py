@@ -47,7 +47,7 @@ class Contract:
         self._scheduled = scheduled
         self._per_epoch = steps_per_epoch(setup.accelerator, setup.dataloader) or math.inf
         own_steps = setup.length.total_steps if member.is_by_epochs or member.learner.total_tokens else None
-        self.planned_updates = own_steps or member.learner.total_steps or 1
+        self.planned_updates = own_steps or member.learner.recipe_steps or member.learner.total_steps or 1
         self.planned_passes = math.ceil(self.planned_updates / self._per_epoch)
         matches_scheduler = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
         self.is_inferred = matches_scheduler and not member.learner.has_explicit_steps
@@ -77,7 +77,8 @@ class Contract:
                 self._reject(f"{doubt} Start a new run with the length of the script's loop. {SET_LENGTH}")
             if self._session.setup.accelerator.is_main_process:
                 say(f"{doubt} If it counts batches, start a new run with that option before you add learners.")
-        if length.may_be_steps and self._session.member.has_peers():
+        # With a recipe, the learners share steps as they share epochs.
+        if length.may_be_steps and not self._session.member.learner.has_recipe and self._session.member.has_peers():
             self._reject(
                 f"the scheduler is built for {length.total_steps} steps, which may or may not mean {length.num_epochs} "
                 f"epochs. Start a new run with `--total-steps {length.total_steps}` if each learner should take that "

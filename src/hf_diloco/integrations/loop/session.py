@@ -19,10 +19,12 @@ from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.data.sources.source import Source
+from hf_diloco.integrations.loop.accumulation import DividedAccumulation, loop_step
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
@@ -67,7 +69,9 @@ class LoopSession:
         self.num_pending = 0
         self._resumed = state
         self._loss = LateLoss()
-        self._stop_counting: Callable[[], None] = lambda: None
+        self._hooks = Hooks()
+        self.accumulation: DividedAccumulation | None = None
+        step = loop_step(setup.accelerator, setup.dataloader)
         member = self.member = Membership(
             extract_model_from_parallel(setup.model, keep_torch_compile=False),
             setup.plugin,
@@ -82,6 +86,7 @@ class LoopSession:
             scheduler=setup.scheduler,
             steps_scheduler=setup.steps_scheduler,
             phases=setup.phases,
+            step=step,
             link=setup.link() if setup.link else None,
             is_training=lambda frame: setup.accelerator is not None,  # until close()
             source=self._source if setup.distributes else None,
@@ -99,7 +104,9 @@ class LoopSession:
             if member.feed is None:
                 self.reseed(setup.dataloader)
             if setup.accelerator is not None:
-                self._stop_counting = around_steps(inner_optimizer(setup.optimizer), after=self._count_update)
+                self._hooks.callback(around_steps(inner_optimizer(setup.optimizer), after=self._count_update))
+            if member.learner.has_recipe and step.num_parts > 1:
+                self.accumulation = DividedAccumulation(setup.accelerator, setup.optimizer, member, self._hooks)
         except BaseException:
             member.end()
             raise
@@ -118,6 +125,10 @@ class LoopSession:
         epoch = {"epoch": self.data.resume_epoch} if self.data else {}
         position = checkpoint_position(self.member) if is_saving else run_position(self.member)
         return {**self._order, **position, **epoch}
+
+    def scaled(self, loss: Any) -> Any:
+        """Return the loss to pass to ``accelerator.backward``."""
+        return self.accumulation.scaled(loss) if self.accumulation and self.is_open else loss
 
     def step(self, loss: float | torch.Tensor | None) -> bool:
         """Synchronize the fragments that are due after a training batch. Returns False if training is over."""
@@ -170,7 +181,7 @@ class LoopSession:
         if error is not None and self.member.feed is not None and not self.member.has_ended:
             self.member.feed.fail(error)
         self.is_open = False
-        self._stop_counting()
+        self._hooks.close()
         self.member.end()
 
     def _source(self, group: ProcessGroup | None) -> Source:
@@ -184,3 +195,5 @@ class LoopSession:
     def _count_update(self) -> None:
         if not getattr(inner_optimizer(self.setup.optimizer), "overflow", False):  # DeepSpeed with fp16
             self.num_pending += 1
+        if self.accumulation is not None:
+            self.accumulation.after_optimizer_step()

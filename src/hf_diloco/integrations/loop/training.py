@@ -119,6 +119,7 @@ class AttachedTraining:
         self._schedule = LoopSchedule(schedulers, member, accelerator)
         self.contract = Contract(session, self._schedule, scheduled, loaded)
         self._after_run: AfterRun | None = None
+        self._counts_recipe_steps = spans_run and member.learner.recipe_steps == scheduled.total_steps
         self._probe = CorrectionProbe(model)
         self._holds_step = self._watches_state_dict = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
@@ -181,7 +182,7 @@ class AttachedTraining:
         state = {**session.state_dict(), "num_updates": self.num_updates, "holds_global": self.member.holds_global}
         state["global_step"] += session.num_pending
         if session.member.feed is not None:
-            state["position"] += session.num_pending * session.member.feed.source.spec.step_size
+            state["position"] += session.num_pending * session.member.feed.step_size
         return state
 
     def batches(self, own_batches: OwnBatches, num_skipped: int, number: int) -> Iterator[Any]:
@@ -199,12 +200,26 @@ class AttachedTraining:
                     break
         if self.is_open and self.session.member.has_ended:
             self._finish()
+        if self._after_run and self._counts_recipe_steps and not self._is_past_plan:
+            yield from self._batches_until_last_step(islice(own_batches(), number, None))
+            return
         num_extra_passes = self._num_passes - self.contract.planned_passes
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         if self._after_run and not number and (num_extra_passes > 0 or not self.contract.starts_with_run):
             for batch in self._after_run.batches(own_batches, num_extra_passes):
                 self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
                 yield batch
+
+    def _batches_until_last_step(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Let a script count the steps that other learners have trained, because it may save at its last one."""
+        for batch in batches:
+            self._schedule.follow()
+            if self.session.accumulation is not None:
+                self.session.accumulation.end_step_with_next_batch()
+            yield batch
+            if self._is_past_plan:
+                self.dataloader.end()
+                return
 
     def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
         """Run the script's backward pass and record its loss."""
@@ -309,7 +324,8 @@ class AttachedTraining:
             result = step(*args, **kwargs)
         session = self.session
         self.num_updates += self._accelerator.sync_gradients
-        if self._after_run and self._accelerator.sync_gradients and self._num_passes > self.contract.planned_passes:
+        counts_steps = self._counts_recipe_steps or self._num_passes > self.contract.planned_passes
+        if self._after_run and self._accelerator.sync_gradients and counts_steps:
             self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
         if not self.is_open:
             return result

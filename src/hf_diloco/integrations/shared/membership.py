@@ -38,16 +38,17 @@ from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.groups import hang_timeout_of_rank
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.momentum import is_scalable
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
-from hf_diloco.learner.scheduler_steps import step_by_tokens
+from hf_diloco.learner.scheduler_steps import step_by_recipe, step_by_tokens
 from hf_diloco.learner.stop_vote import StopVote
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
@@ -84,6 +85,7 @@ class Membership:
         scheduler: The learning rate scheduler.
         steps_scheduler: Whether to keep the scheduler at :attr:`schedule_step`. If not, the caller does.
         phases: The steps of the warm-up and of the final decay, if they are not shares of the run.
+        step: The size of an optimizer step, and the batches that it accumulates.
         link: The connection to the syncer. Defaults to a network connection.
         is_training: A function that returns whether a stack frame is inside the training loop. Used on preemption.
         source: A function that returns the training data ``Source``, or None if the data is not distributed.
@@ -109,6 +111,7 @@ class Membership:
         scheduler: Any = None,
         steps_scheduler: bool = True,
         phases: tuple[int, int] = (0, 0),
+        step: StepSpec | None = None,
         link: LearnerLink | None = None,
         is_training: Callable[[FrameType | None], bool],
         source: DescribeSource | None = None,
@@ -152,6 +155,7 @@ class Membership:
                 work_record=work_record,
                 files=files,
                 training=describe_training(self._optimizer, scheduler, total_steps, phases[1]),
+                step=self._describe_step(step or StepSpec()),
                 optimizer=self._optimizer,
                 link=link,
                 ranks=self._ranks,
@@ -180,6 +184,16 @@ class Membership:
         self._pruning = refuse_pruning(model)
         self._close = weakref.finalize(self, self.learner.close)
         self._stop_heartbeat = weakref.finalize(self, self.heartbeat.stop)
+
+    def _describe_step(self, step: StepSpec) -> StepSpec:
+        """Add what the optimizer and the training data say about a step."""
+        step = step._replace(is_scalable=is_scalable(self._optimizer))
+        if self.data.source is None:
+            return step._replace(num_parts=1)
+        spec = self.data.source.spec
+        # A sampler that repeats its examples makes groups, which must stay within one step.
+        has_groups = spec.num_copies > 1 or spec.generation_size > 0
+        return step._replace(num_examples=spec.step_size, num_parts=1 if has_groups else step.num_parts)
 
     def join(self) -> None:
         """Join the run and block until it starts. Raises ``JoinError`` on failure and ``SystemExit`` if preempted."""
@@ -246,6 +260,8 @@ class Membership:
         learner = self.learner
         if self.data.progress is not None and self.is_by_epochs:
             return self.data.progress.schedule_step
+        if learner.recipe_steps:
+            return step_by_recipe(learner.schedule)
         if learner.total_tokens and self._own_steps:
             return step_by_tokens(learner.schedule, self._own_steps, learner.global_step, self._phases)
         return round(learner.global_step * learner.schedule.stretch)
@@ -353,6 +369,10 @@ class Membership:
             progress = learner.schedule.progress
             position = f"{progress:.0%} of the run's tokens"
             remedy = "To train all tokens, raise the script's number of steps."
+        elif learner.recipe_steps:
+            progress = learner.schedule.progress
+            position = f"{progress:.0%} of the recipe's steps"
+            remedy = "If the run ends early, resume it, or set its length in epochs."
         else:
             progress = learner.global_step / learner.total_steps if learner.total_steps else 1.0
             position = f"step {learner.global_step} of {learner.total_steps}"

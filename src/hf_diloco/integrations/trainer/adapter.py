@@ -24,6 +24,7 @@ from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
+from hf_diloco.integrations.trainer.accumulation import trainer_step
 from hf_diloco.integrations.trainer.checkpoints import (
     is_split_at_load,
     last_position,
@@ -35,7 +36,7 @@ from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, en
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
-from hf_diloco.integrations.trainer.length import apply_epochs, follow_tokens, trainer_phases
+from hf_diloco.integrations.trainer.length import apply_epochs, follow_recipe, follow_tokens, trainer_phases
 from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
@@ -132,6 +133,7 @@ class TrainerAdapter:
             optimizer=optimizer,
             scheduler=scheduler,
             phases=trainer_phases(trainer),
+            step=trainer_step(trainer),
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
@@ -145,7 +147,9 @@ class TrainerAdapter:
         protect_checkpoints(trainer, member)
         forget_rolled_back(saved, member, optimizer)
         depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
-        if member.learner.total_tokens:
+        if member.learner.recipe_steps:
+            follow_recipe(trainer, member.learner.schedule)
+        elif member.learner.total_tokens:
             follow_tokens(state, member.learner.schedule)
         elif depends_on_length and not member.is_by_epochs and state.is_world_process_zero:
             warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=3)
@@ -182,10 +186,12 @@ class TrainerAdapter:
         if self._data is not None and self._epochs is not None:
             self._data.after_step(state, control)
             self._epochs.after_step()
-        if continues and member.learner.total_tokens:
+        if continues and member.learner.ends_by_progress:
             follow_tokens(state, member.learner.schedule)
         elif continues and not is_last and member.learner.schedule.steps_set_back:
             state.max_steps = state.global_step + member.learner.total_steps - member.learner.global_step
+        elif not continues and member.learner.recipe_steps and not member.stop_requested:
+            state.max_steps = state.global_step  # callbacks recognize the last step by this
         if not continues and not is_last:
             _stop(self.trainer)
         member.evaluate(member.shutdown.evaluate)

@@ -20,6 +20,7 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
+from hf_diloco.integrations.trainer.accumulation import TokenWeights
 from hf_diloco.integrations.trainer.checkpoints import saved_position
 from hf_diloco.integrations.trainer.length import trainer_phases
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
@@ -97,11 +98,12 @@ class TrainerData:
         self._ends_epochs = ends_epochs
         self._epoch = self._feed.next_epoch
         self._num_batches = 0
+        self._token_weights = TokenWeights()
         self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
         hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         hooks.override(trainer, "training_step", self._training_step)
         if member.is_by_epochs:
-            self._estimate_max_steps(trainer.state, self._feed.source.spec.step_size * self._feed.num_readers)
+            self._estimate_max_steps(trainer.state, self._feed.step_size * self._feed.num_readers)
             state: Any = trainer.state
             state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
 
@@ -125,13 +127,18 @@ class TrainerData:
         self, original: Callable[..., Any], epoch_iterator: Any, num_batches: int, *args: Any, **kwargs: Any
     ) -> tuple[list[Any], Any]:
         inputs: list[Any] = []
-        while len(inputs) < num_batches and not (inputs and self._feed.is_at_break):
+        schedule = self._member.learner.schedule
+        num_wanted = num_batches
+        if schedule.batch_share < 1:
+            num_wanted = min(schedule.part_of(self._trainer.args.gradient_accumulation_steps), num_batches)
+        while len(inputs) < num_wanted and not (inputs and self._feed.is_at_break):
             if (batch := self._member.next_batch()) is None:
                 self._trainer.control.should_training_stop = True
                 return [], None
             inputs.append(own_part(self._trainer, batch.inputs))
         inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
         self._num_batches = len(inputs)
+        num_items = self._token_weights.divisor(num_items, len(inputs), schedule.batch_share)
         # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.
         return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
 
@@ -140,7 +147,7 @@ class TrainerData:
             self._trainer.current_gradient_accumulation_steps = self._num_batches
             return torch.zeros((), device=self._trainer.args.device)
         try:
-            return original(model, inputs, *args, **kwargs)
+            return self._token_weights.logged(original(model, inputs, *args, **kwargs))
         except Exception as error:
             self._feed.fail(error)
             raise

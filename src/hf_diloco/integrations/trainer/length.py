@@ -1,9 +1,10 @@
-"""Adapts the length of a Trainer to ``--epochs`` and ``--total-tokens``."""
+"""Adapts the length of a Trainer to ``--epochs``, ``--total-tokens`` and ``--recipe-learners``."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sized
+from typing import Any
 
 from transformers import Trainer, TrainerState
 
@@ -34,9 +35,16 @@ def trainer_phases(trainer: Trainer) -> tuple[int, int]:
     return int(trainer.args.warmup_steps), final_decay_steps(trainer.lr_scheduler)
 
 
+def follow_recipe(trainer: Trainer, schedule: Schedule) -> None:
+    """Estimate this learner's ``max_steps`` in a run by recipe steps, and the intervals that are fractions of it."""
+    state: Any = trainer.state
+    follow_tokens(state, schedule._replace(progress_per_step=schedule.progress_per_step * schedule.batch_growth))
+    state.compute_steps(trainer.args, state.max_steps)
+
+
 def follow_tokens(state: TrainerState, schedule: Schedule) -> None:
     """Set ``max_steps`` to the step at which the run is expected to have trained its tokens."""
     steps_left = state.max_steps - state.global_step
     if schedule.progress_per_step:
-        steps_left = math.ceil((1 - schedule.progress) / schedule.progress_per_step)
+        steps_left = math.ceil(round((1 - schedule.progress) / schedule.progress_per_step, 6))
     state.max_steps = state.global_step + max(steps_left, 2)  # so that Trainer does not stop after the next step

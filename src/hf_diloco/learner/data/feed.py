@@ -92,6 +92,11 @@ class DataFeed(ABC):
         return received or self.source.bookmark
 
     @property
+    def step_size(self) -> int:
+        """The positions of this learner's next step, over all ranks."""
+        return self._learner.schedule.part_of(self.source.spec.step_size)
+
+    @property
     def has_read(self) -> bool:
         """Whether the training loop has fetched a batch since the last optimizer step."""
         return bool(self._read)
@@ -289,8 +294,7 @@ class SpanFeed(DataFeed):
         return len(self._unloaded) + (size_of(self._ahead.spans) if self._ahead else 0)
 
     def _allot(self) -> None:
-        source = self.source
-        count = source.spec.step_size + self._reserve - self._num_queued
+        count = self.step_size + self._reserve - self._num_queued
         allotment = self._share(lambda data: data.allot(count, self._num_queued))
         self._reader.queue.extend(allotment.spans)
         self._unloaded.extend(allotment.spans)

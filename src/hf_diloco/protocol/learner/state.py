@@ -179,6 +179,11 @@ class LearnerState:
         return max(self.welcome.sync_every, self.link.interval_steps)
 
     @property
+    def schedule(self) -> Schedule:
+        """The schedule that was applied last."""
+        return self._hello.schedule[0] if self._hello.schedule else Schedule()
+
+    @property
     def has_final_values(self) -> bool:
         """Whether the run has finished and all final global updates have been applied or scheduled."""
         return self.stage is Stage.RELEASED and all(fragment.arrival is None for fragment in self.fragments)
@@ -538,6 +543,11 @@ class LearnerState:
         """Record that all ranks have applied a schedule, and return the acknowledgement."""
         self._hello = replace(self._hello, schedule=(schedule, self.counters.steps))
         return ms.ScheduleApplied(schedule=schedule, at_step=self.counters.steps)
+
+    def record_whole_steps(self) -> ms.WholeSteps:
+        """Record that the training loop cannot divide its steps, and return the message that reports it."""
+        self._hello = replace(self._hello, step=self._hello.step._replace(num_parts=1))
+        return ms.WholeSteps()
 
     def _apply(self, fragment: LocalFragment) -> Operation:
         assert self.welcome is not None

@@ -11,6 +11,7 @@ from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.member_states import FINISHED, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.recipe import Recipe
 
 _MIN_SPEED = 0.25  # of the mean tokens per second; a slower learner hardly enlarges the combined batch
 _SPEED_TOLERANCE = 0.25  # of `progress_per_step`, on which a learner relies while the syncer is away
@@ -32,7 +33,8 @@ class Schedules:
     A learner extrapolates the progress, so a steady run needs few messages. The argument ``run`` holds the actual one.
     """
 
-    def __init__(self, config: SyncerConfig, members: Members) -> None:
+    def __init__(self, config: SyncerConfig, members: Members, recipe: Recipe | None = None) -> None:
+        self._recipe = recipe
         self._config = config
         self._members = members
         self._learners: dict[int, _Learner] = {}
@@ -43,9 +45,11 @@ class Schedules:
         held, at_step = hello.schedule or (Schedule(decay_factor=self._config.weight_decay_factor), 0)
         adaptation = adaptation._replace(steps_set_back=held.steps_set_back)
         learner = self._learners[learner_id] = _Learner(adaptation, held, at_step)
+        if self._recipe is not None:
+            self._recipe.join(learner_id, hello.step, held if at_step else None)
         if at_step and run.progress:  # its next report tells which of its steps the progress refers to
             return None
-        wanted = self._wanted(learner, run)
+        wanted = self._wanted(learner_id, run)
         return None if wanted == held._replace(min_global_step=0.0) else _send(learner, wanted, at_step)
 
     def set_back(self, learner_id: int, num_steps: int) -> None:
@@ -61,10 +65,14 @@ class Schedules:
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""
         self._learners.pop(learner_id, None)
+        if self._recipe is not None:
+            self._recipe.forget(learner_id)
 
     def acknowledge(self, learner_id: int, message: ScheduleApplied) -> None:
         """Record the schedule that a learner now follows."""
         self._learners[learner_id] = _Learner(self._learners[learner_id].adaptation, message.schedule, message.at_step)
+        if self._recipe is not None:
+            self._recipe.acknowledge(learner_id, message.schedule)
 
     def review(self, learner_id: int, run: Schedule, now: float, *, is_waiting: bool = False) -> SetSchedule | None:
         """Return a new schedule for a learner that has reported, if its own is outdated or it waits for one."""
@@ -74,7 +82,7 @@ class Schedules:
         held = learner.held.after(member.steps - learner.held_at_step)
         if run.progress < held.progress and self._awaits_reports(now):
             run, is_waiting = held, False
-        wanted = self._wanted(learner, run)
+        wanted = self._wanted(learner_id, run)
         return _send(learner, wanted, member.steps) if is_waiting or _differs(held, wanted) else None
 
     def take_paused(self, progress: float, now: float) -> list[Member]:
@@ -96,24 +104,27 @@ class Schedules:
     def announce(self, member: Member, run: Schedule, merged_at: int) -> SetSchedule:
         """Return the schedule for a learner that pauses, which replaces any that it has not yet applied."""
         learner = self._learners[member.learner_id]
-        return _send(learner, self._wanted(learner, run)._replace(min_global_step=float(merged_at)), member.steps)
+        wanted = self._wanted(member.learner_id, run)
+        return _send(learner, wanted._replace(min_global_step=float(merged_at)), member.steps)
 
-    def _wanted(self, learner: _Learner, run: Schedule) -> Schedule:
+    def _wanted(self, learner_id: int, run: Schedule) -> Schedule:
         working = self._members.working
-        config, adaptation = self._config, learner.adaptation
+        config, adaptation = self._config, self._learners[learner_id].adaptation
         num_learners = (
             _count_learners(working) if config.is_automatic("expected_learners") else config.expected_learners
         )
-        return adaptation._replace(
+        wanted = adaptation._replace(
             progress=run.progress,
             progress_per_step=run.progress_per_step,
             decay_share=run.decay_share,
             num_datasets=run.num_datasets,
+            recipe_steps=run.recipe_steps,
             rate_factor=adaptation.rate_factor * config.lr_scale,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),
             keeps_gradient_norm=float(config.merge == "rms" and num_learners > 1),
         )
+        return wanted if self._recipe is None else self._recipe.adapt(learner_id, wanted)
 
     def _awaits_reports(self, now: float) -> bool:
         """Return whether the progress may lack the steps of learners that are reconnecting."""

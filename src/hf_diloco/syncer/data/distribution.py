@@ -222,6 +222,11 @@ class Distribution:
         """Return what the rest of a learner's dataset adds to :meth:`progress`."""
         return self._ledger.share_left(learner_id)
 
+    def steps_in_batches_of(self, batch_size: int) -> int:
+        """Return how many steps of the given size the epochs of all datasets take."""
+        specs = [data.spec for data in self._ledger.state.datasets.values()]
+        return sum(spec._replace(step_size=batch_size).steps_until(spec.limit) for spec in specs)
+
     def is_shared(self, member: Member, other: Member) -> bool:
         """Return whether two learners lease the same dataset."""
         first, second = (self._ledger.state.readers.get(one.learner_id) for one in (member, other))
@@ -346,7 +351,7 @@ class Distribution:
         steps = self._run_spec.hello.total_steps
         if self._run_spec.hello.steps_from_epochs or steps != self._run_spec.length.amount:
             return None
-        if not steps or not spec.epoch_size:
+        if not steps or not spec.epoch_size or self._run_spec.config.recipe_learners:
             return None
         per_epoch = spec.epoch_size / spec.step_size
         epochs = round(steps / per_epoch)

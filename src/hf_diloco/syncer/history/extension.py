@@ -28,7 +28,7 @@ def check_unit(run_spec: RunSpec | None, config: SyncerConfig, epochs: float | N
         if len(flags) > 1:
             raise ConfigError(f"{flags[0]} and {flags[1]} both set the length of the run. Pass only one of them.")
         return
-    unit = run_spec.length.unit
+    unit = run_spec.length.unit.given
     for flag in flags:
         if flag != unit.value and not (flag == Unit.EPOCHS.value and run_spec.hello.steps_from_epochs):
             name = unit.name.lower()
@@ -37,13 +37,13 @@ def check_unit(run_spec: RunSpec | None, config: SyncerConfig, epochs: float | N
 
 def is_longer(run_spec: RunSpec, config: SyncerConfig, epochs: float | None) -> bool:
     """Return whether the syncer's options ask for more training than the stored run."""
-    return _given_lengths(config, epochs).get(run_spec.length.unit, 0) > run_spec.length.amount
+    return _given_lengths(config, epochs).get(run_spec.length.unit.given, 0) > run_spec.length.amount
 
 
 def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig) -> RunSpec | None:
     """Return a new ``RunSpec`` if the learner or the syncer's option requests a longer run, otherwise ``None``."""
     run_spec = saved.run_spec
-    unit, amount = run_spec.length
+    unit, amount = run_spec.length.unit.given, run_spec.length.amount
     wanted = _given_lengths(config, None).get(unit, 0)
     if unit is Unit.EPOCHS and hello.data and find_dataset(saved.facts.data.datasets, hello.data) is not None:
         wanted = hello.data.num_epochs or 0

@@ -18,6 +18,7 @@ from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
+from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events
@@ -143,8 +144,10 @@ class Resumption:
         if run_spec.config.total_tokens is not None:
             return self._resize_tokens(saved)
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
+        if run_spec.length.unit is Unit.RECIPE_STEPS:
+            reached = round(run_spec.recipe_steps_after(self._tokens_merged(saved)) or reached)
         # An unchanged value can be outdated, because learners may have extended the run.
-        if steps not in (None, run_spec.last_step) and (
+        if steps not in (None, run_spec.config.total_steps) and (
             steps != self._stored_steps() or (steps > reached and not run_spec.hello.steps_from_epochs)
         ):
             if steps <= reached:
@@ -163,13 +166,15 @@ class Resumption:
         total_tokens = self._config.total_tokens
         if total_tokens is None or total_tokens == saved.run_spec.length.amount:
             return None
+        num_merged = self._tokens_merged(saved)
+        if total_tokens <= num_merged:
+            raise ConfigError(f"--total-tokens {total_tokens} is too low: the run has {num_merged:,} already.")
+        return saved.run_spec.with_length(total_tokens)
+
+    def _tokens_merged(self, saved: SavedRun) -> int:
         ledger = Ledger(saved.run_spec.layout.num_fragments)
         ledger.restore(saved.facts, self.history, self.history.merges)
-        if total_tokens <= ledger.tokens_merged:
-            raise ConfigError(
-                f"--total-tokens {total_tokens} is too low: the run has {ledger.tokens_merged:,} already."
-            )
-        return saved.run_spec.with_length(total_tokens)
+        return ledger.tokens_merged
 
     def extend(self, run_spec: RunSpec, tape: Tape) -> None:
         """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""

@@ -141,7 +141,7 @@ def change_warning(learner_id: int, difference: Difference) -> str:
 
 def stretch_of(run_spec: RunSpec, hello: Hello) -> float:
     """Return the steps of a learner's scheduler per global step, so that it ends with the schedule of the run."""
-    if run_spec.length.unit is not Unit.STEPS or not hello.total_steps:
+    if run_spec.length.unit.given is not Unit.STEPS or not hello.total_steps:
         return 1.0
     return hello.total_steps / run_spec.schedule_steps
 
@@ -164,7 +164,7 @@ def epochs_mismatch(num_epochs: float, hello: Hello) -> str | None:
 
 def _steps_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
     own, shared = hello.total_steps, run_spec.config.total_steps
-    if run_spec.length.unit is not Unit.STEPS or own is None or shared is None or own == shared:
+    if run_spec.length.unit.given is not Unit.STEPS or own is None or shared is None or own == shared:
         return None
     remedy = f"Set max_steps={shared} in its training arguments (--max_steps)"
     if not hello.steps_from_epochs:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 
+from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
@@ -22,7 +24,10 @@ class Measure:
     Examples and tokens count while they are merged or a connected learner holds them, so lost work is trained again.
     """
 
-    def __init__(self, run_spec: RunSpec, rounds: Rounds, ledger: Ledger, data: Distribution, now: float) -> None:
+    def __init__(
+        self, run_spec: RunSpec, rounds: Rounds, ledger: Ledger, data: Distribution, recipe: Recipe | None, now: float
+    ) -> None:
+        self._recipe = recipe
         self._run_spec = run_spec
         self._rounds = rounds
         self._ledger = ledger
@@ -37,7 +42,12 @@ class Measure:
         if unit is Unit.STEPS:
             return min(self._rounds.outer_step / amount, 1.0)
         limit = self._max_tokens if self._rounds.phase is RunPhase.TRAINING else math.inf
-        return min(self._num_tokens(now), limit, amount) / amount
+        done = min(self._num_tokens(now), limit)
+        if unit is Unit.RECIPE_STEPS:
+            steps = self._run_spec.recipe_steps_after(done)
+            # A syncer that died before its first checkpoint knows only the global step, until a learner reports.
+            done = min(self._rounds.outer_step, amount - 1) if steps is None else steps
+        return min(done / amount, 1.0)
 
     def _num_tokens(self, now: float) -> float:
         members = self._rounds.members
@@ -47,11 +57,34 @@ class Measure:
 
     def advance(self, num_tokens: float, now: float) -> None:
         """Count tokens that were trained as part of the run, and with them some that were trained apart from it."""
-        if self._run_spec.length.unit is Unit.TOKENS:
+        if self._run_spec.length.unit.follows_tokens:
             self._max_tokens = min(self._max_tokens + _CATCH_UP_FACTOR * num_tokens, self._num_tokens(now))
+
+    def record_work(self, learner_id: int, work: Work) -> None:
+        """Record the steps and tokens of a learner since its last report, which convert tokens to recipe steps."""
+        if self._recipe is not None:
+            self._run_spec.reported_tokens += work.tokens
+            self._run_spec.reported_recipe_steps += work.steps * self._recipe.steps_per_step(learner_id)
 
     def position(self, working: list[Member], step_seconds: float, now: float, *, is_paused: bool = False) -> Schedule:
         """Return the progress to send to a learner with the given step time. It has none if it can count by itself."""
+        position = self._position(working, step_seconds, now, is_paused=is_paused)
+        if self._recipe is None:
+            return position
+        unit, amount = self._run_spec.length
+        if unit is Unit.RECIPE_STEPS and not position.progress_per_step:
+            position = position._replace(progress_per_step=1 / amount)
+        return position._replace(recipe_steps=self._recipe_steps(self._recipe))
+
+    def _recipe_steps(self, recipe: Recipe) -> float:
+        unit, amount = self._run_spec.length
+        if unit is Unit.EPOCHS:
+            return float(self._data.steps_in_batches_of(recipe.batch_size))
+        if unit is Unit.TOKENS:  # each change of this estimate costs a message to every learner
+            return float(f"{self._run_spec.recipe_steps_after(amount) or 0:.2g}")
+        return float(amount) if unit is Unit.RECIPE_STEPS else 0.0
+
+    def _position(self, working: list[Member], step_seconds: float, now: float, *, is_paused: bool) -> Schedule:
         unit = self._run_spec.length.unit
         if unit is Unit.STEPS or (unit is Unit.EPOCHS and self._data.num_readers < 2):
             return Schedule()
@@ -84,8 +117,9 @@ class Measure:
 
     @property
     def _decay_steps(self) -> int:
+        """The global steps of the final decay. That of a recipe covers a number of examples instead."""
         training = self._run_spec.hello.training
-        return training.decay_steps if training else 0
+        return training.decay_steps if training and self._recipe is None else 0
 
     def share_per_second(self, member: Member) -> float:
         """Return how fast a learner advances the run."""
@@ -98,4 +132,6 @@ class Measure:
             return 1 / amount
         if unit is Unit.EPOCHS:
             return self._data.share_of_step(member.learner_id) if member.steps else 0.0
+        if unit is Unit.RECIPE_STEPS and self._recipe is not None:
+            return self._recipe.steps_per_step(member.learner_id) / amount if member.steps else 0.0
         return member.tokens / max(member.steps, 1) / amount

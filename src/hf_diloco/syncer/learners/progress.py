@@ -11,10 +11,12 @@ from typing import TypeVar
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
@@ -54,13 +56,15 @@ class SharedProgress:
         self._data = data
         self._links = links
         self._tape = tape
-        self._schedules = Schedules(run_spec.config, rounds.members)
-        self._measure = Measure(run_spec, rounds, ledger, data, time.monotonic())
+        config = run_spec.config
+        self.recipe = Recipe(config, rounds.members, run_spec.hello.step) if config.recipe_learners else None
+        self._schedules = Schedules(config, rounds.members, self.recipe)
+        self._measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
         self._missed_stop = set(missed_stop)
         self._reviewed_at = -math.inf  # the last report of training
         self._had_ended = rounds.phase is not RunPhase.TRAINING  # under an earlier syncer
         self._apart: set[int] = set()  # before their current connection
-        self._reported_tokens: dict[int, int] = {}  # on the current connection
+        self._reported: dict[int, Work] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
         self._warned: deque[tuple[str, str]] = deque(maxlen=_MAX_WARNINGS)  # with the process, which may reconnect
 
@@ -97,6 +101,12 @@ class SharedProgress:
                 f"The run begins from a checkpoint of step {hello.resumed_at:,}, but --total-tokens counts from 0, so "
                 "the learning rate schedule starts again. To continue it, start a new run without --total-tokens."
             )
+        if self.recipe is not None and not hello.step.is_scalable:
+            optimizer = hello.training.optimizer if hello.training else "unknown"
+            warnings.append(
+                f"--recipe-learners scales only Adam and Muon, so the optimizer of learner {learner_id} ({optimizer}) "
+                "keeps its settings. If the learners cannot divide the batch, adjust the rate with --lr-scale."
+            )
         for warning in warnings:
             if (hello.incarnation, warning) not in self._warned:
                 self._warned.append((hello.incarnation, warning))
@@ -112,7 +122,9 @@ class SharedProgress:
 
     def _check_apart(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         config, members = self._run_spec.config, self._rounds.members
-        self._reported_tokens.pop(learner_id, None)
+        self._reported.pop(learner_id, None)
+        if not (hello.global_step or hello.continues_checkpoint):
+            self._reported[learner_id] = Work(0, 0)
         others = [one for one in self._rounds.members.working if one.steps and one.learner_id != learner_id]
         have_continued = any(now > other.linked_at + config.link_timeout_seconds for other in others)
         own_step = (
@@ -181,7 +193,9 @@ class SharedProgress:
         now = time.monotonic()
         member, working = self._rounds.members[learner_id], self._rounds.members.working
         self._reviewed_at = now
-        self._count(learner_id, report.tokens, now)
+        self._count(learner_id, Work(report.steps, report.tokens), now)
+        if self.recipe is not None:
+            self.recipe.review(self._rounds.outer_step)
         self._measure.estimate(working, now)
         position = self._measure.position(working, member.step_seconds, now)
         has_trained_tokens = report.expects_end and not position.has_step_left
@@ -202,12 +216,18 @@ class SharedProgress:
         self._announce(now)
         return report
 
-    def _count(self, learner_id: int, num_tokens: int, now: float) -> None:
-        if learner_id in self._reported_tokens:
-            self._measure.advance(max(num_tokens - self._reported_tokens[learner_id], 0), now)
-        elif learner_id not in self._apart:
-            self._measure.advance(num_tokens, now)
-        self._reported_tokens[learner_id] = num_tokens
+    def _count(self, learner_id: int, trained: Work, now: float) -> None:
+        previous = self._reported.get(learner_id)
+        if previous is not None:
+            new = Work(max(trained.steps - previous.steps, 0), max(trained.tokens - previous.tokens, 0))
+            self._measure.record_work(learner_id, new)
+            self._measure.advance(new.tokens, now)
+        else:
+            if not self._run_spec.reported_tokens:
+                self._measure.record_work(learner_id, trained)
+            if learner_id not in self._apart:
+                self._measure.advance(trained.tokens, now)
+        self._reported[learner_id] = trained
         if not self._schedules.is_ahead(learner_id):
             self._missed_stop.discard(learner_id)
 
@@ -231,7 +251,7 @@ class SharedProgress:
             return
         unit, outer_step = self._run_spec.length.unit, self._rounds.outer_step
         has_epochs = unit is Unit.EPOCHS and not any(one.num_unread for one in self._data.coverage())
-        if has_epochs or (unit is Unit.TOKENS and self.share(time.monotonic()) >= 1 - LENGTH_TOLERANCE):
+        if has_epochs or (unit.follows_tokens and self.share(time.monotonic()) >= 1 - LENGTH_TOLERANCE):
             self._run_spec.estimated_steps = max(outer_step - 1 if checkpoint_step < outer_step else outer_step, 1)
 
     def tell_latecomers(self) -> None:

@@ -14,6 +14,7 @@ from hf_diloco.protocol.messages import Hello, Progress
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
+from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_totals import Evaluation, Workload
 from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens
 from hf_diloco.syncer.status.bottleneck import RecentMerges
@@ -332,6 +333,8 @@ class Ledger:
         workload, config = self.workload, run_spec.config
         if config.total_tokens is not None:
             return config.total_tokens
+        if run_spec.length.unit is Unit.RECIPE_STEPS:  # as with epochs, lost work is trained again
+            return None
         if workload is None or not workload.num_steps or config.total_steps is None or run_spec.num_epochs is not None:
             return None
         num_learners = max(config.expected_learners, workload.max_participants)

@@ -1,0 +1,157 @@
+"""Divides the batch of a recipe among the learners that are working. algorithm/batch_scaling.py has the equations."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import dataclass
+
+from hf_diloco.algorithm.batch_scaling import Contributor, Scaling, batch_growth, divide_batch, scaling_for
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.schedule import Schedule, StepSpec
+from hf_diloco.protocol.syncer.member_states import Activity, Instruction
+from hf_diloco.protocol.syncer.members import Member, Members
+
+# Step times vary with the length of the examples, so only a larger change of a learner's speed divides the batch again.
+_SPEED_TOLERANCE = 0.2
+# G changes by at most this factor per step, which is about as fast as a learner that joins warms up.
+_MAX_CHANGE_PER_STEP = 1.07
+
+
+@dataclass
+class _Learner:
+    spec: StepSpec
+    held_share: float
+    wanted_share: float
+
+
+class Recipe:
+    """Chooses each learner's share of its script's batch, and follows the growth G that remains. Performs no I/O.
+
+    Args:
+        config: The run's settings, with ``recipe_learners``.
+        members: The run's learners.
+        first: The step of the run's first learner.
+
+    Attributes:
+        batch_size: The examples of one step of the recipe.
+        growth: The current G.
+    """
+
+    def __init__(self, config: SyncerConfig, members: Members, first: StepSpec) -> None:
+        assert config.recipe_learners is not None
+        self._config = config
+        self._members = members
+        self._first = first
+        self.batch_size = config.recipe_learners * (first.num_examples or 1)
+        self.growth = self._target_growth = 1.0
+        self._learners: dict[int, _Learner] = {}
+        self._planned_speeds: dict[int, float] = {}
+        self._reviewed_step: int | None = None
+
+    def join(self, learner_id: int, spec: StepSpec, held: Schedule | None) -> None:
+        """Register a connection. ``held`` is the schedule of a process that was connected before."""
+        # Without both sizes, the learner is taken to be like the first.
+        if not (spec.num_examples and self._first.num_examples):
+            spec = spec._replace(num_examples=self._first.num_examples or 1)
+        share = held.batch_share if held and spec.num_parts > 1 else 1.0
+        learner = self._learners[learner_id] = _Learner(spec, share, share)
+        self._planned_speeds = {}
+        growth = held.batch_growth if held else self._plan_first_step(learner_id, learner)
+        if self._reviewed_step is None:
+            self.growth = self._target_growth = growth
+
+    def _plan_first_step(self, learner_id: int, learner: _Learner) -> float:
+        """Give a new process the share that it has if it is as fast as the others, and return the resulting G."""
+        others = [other for who, other in self._learners.items() if who != learner_id]
+        if self._reviewed_step is None:
+            others += [learner] * (self._config.expected_learners - len(self._learners))
+        contributors = [_contributor(one.spec, 1.0) for one in (learner, *others)]
+        counts = divide_batch(self.batch_size, contributors)
+        learner.wanted_share = counts[0] / learner.spec.num_parts
+        return _rounded(batch_growth(self.batch_size, contributors, counts))
+
+    def forget(self, learner_id: int) -> None:
+        """Forget a learner that has disconnected."""
+        self._learners.pop(learner_id, None)
+
+    def acknowledge(self, learner_id: int, schedule: Schedule) -> None:
+        """Record the share that a learner now trains."""
+        learner = self._learners[learner_id]
+        learner.held_share = schedule.batch_share if learner.spec.num_parts > 1 else 1.0
+
+    def keep_whole(self, learner_id: int) -> None:
+        """Record that a learner has found that it cannot divide its steps."""
+        self._learners[learner_id] = _Learner(self._learners[learner_id].spec._replace(num_parts=1), 1.0, 1.0)
+        self._planned_speeds = {}
+
+    def steps_per_step(self, learner_id: int) -> float:
+        """Return how many steps of the recipe one step of a learner trains, or 0 if it is not connected."""
+        learner = self._learners.get(learner_id)
+        return learner.held_share * learner.spec.num_examples / self.batch_size if learner else 0.0
+
+    def review(self, outer_step: int) -> None:
+        """Follow the learners and their speeds, once per global step."""
+        is_reconnecting = not all(member.steps for member in self._members.working)
+        if outer_step == self._reviewed_step or is_reconnecting or not (speeds := self._relative_speeds()):
+            return
+        if self._has_changed(speeds):
+            self._plan(speeds)
+        num_steps = 1 if self._reviewed_step is None else outer_step - self._reviewed_step
+        self._reviewed_step = outer_step
+        change = math.log(self._target_growth / self.growth)
+        max_change = num_steps * math.log(_MAX_CHANGE_PER_STEP)
+        if abs(change) <= max_change:
+            self.growth = self._target_growth
+        else:
+            self.growth *= math.exp(math.copysign(max_change, change))
+
+    def adapt(self, learner_id: int, schedule: Schedule) -> Schedule:
+        """Return a learner's schedule with its share of the batch and the scaling of its optimizer."""
+        learner = self._learners[learner_id]
+        scaling = scaling_for(self.growth) if learner.spec.is_scalable else Scaling()
+        return schedule._replace(
+            rate_factor=schedule.rate_factor * scaling.factor,
+            decay_factor=schedule.decay_factor * scaling.factor,
+            momentum_power=scaling.momentum_power,
+            batch_share=learner.wanted_share,
+            batch_growth=self.growth,
+        )
+
+    def _relative_speeds(self) -> dict[int, float]:
+        """Return each working learner's speed over the mean. One that is taking its first step counts as average."""
+        speeds = {one.learner_id: one.tokens_per_second for one in self._members.working if one.tokens}
+        relative = {}
+        if speeds:
+            mean = statistics.fmean(speeds.values())
+            relative = {one.learner_id: 1.0 for one in self._members.connected() if _is_in_first_step(one)}
+            relative |= {who: speed / mean for who, speed in speeds.items()}
+        return {who: speed for who, speed in relative.items() if who in self._learners}
+
+    def _has_changed(self, speeds: dict[int, float]) -> bool:
+        planned = self._planned_speeds
+        if speeds.keys() != planned.keys():
+            return True
+        return not all(math.isclose(speeds[who], planned[who], rel_tol=_SPEED_TOLERANCE) for who in speeds)
+
+    def _plan(self, speeds: dict[int, float]) -> None:
+        self._planned_speeds = speeds
+        contributors = [_contributor(self._learners[who].spec, speed) for who, speed in speeds.items()]
+        counts = divide_batch(self.batch_size, contributors)
+        for who, count in zip(speeds, counts, strict=True):
+            self._learners[who].wanted_share = count / self._learners[who].spec.num_parts
+        self._target_growth = _rounded(batch_growth(self.batch_size, contributors, counts))
+
+
+def _contributor(spec: StepSpec, speed: float) -> Contributor:
+    return Contributor(speed, spec.num_examples / spec.num_parts, spec.num_parts)
+
+
+def _is_in_first_step(member: Member) -> bool:
+    is_training = member.instruction is Instruction.TRAIN and member.activity is Activity.ACTIVE
+    return is_training and member.can_help and not member.steps
+
+
+def _rounded(growth: float) -> float:
+    """Keep three digits, so that learners which match the recipe train with exactly its values."""
+    return float(f"{growth:.3g}")
