@@ -19,6 +19,9 @@ class ScriptedLearner:
     join_error = None
     uploads = True
     total_tokens = None
+    recipe_steps = None
+    has_recipe = False
+    ends_by_progress = False
     has_explicit_steps = False
     schedule = Schedule()
     has_peers = False
@@ -51,6 +54,7 @@ class ScriptedLearner:
         data,
         bookmark,
         training,
+        step,
     ):
         self.learner_id = plugin.learner_id
         self.optimizer = optimizer

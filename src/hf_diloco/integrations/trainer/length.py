@@ -38,7 +38,7 @@ def trainer_phases(trainer: Trainer) -> tuple[int, int]:
 def follow_recipe(trainer: Trainer, schedule: Schedule) -> None:
     """Estimate this learner's ``max_steps`` in a run by recipe steps, and the intervals that are fractions of it."""
     state: Any = trainer.state
-    follow_tokens(state, schedule._replace(progress_per_step=schedule.progress_per_step * schedule.batch_growth))
+    follow_tokens(state, schedule)
     state.compute_steps(trainer.args, state.max_steps)
 
 

@@ -45,8 +45,6 @@ class Schedules:
         held, at_step = hello.schedule or (Schedule(decay_factor=self._config.weight_decay_factor), 0)
         adaptation = adaptation._replace(steps_set_back=held.steps_set_back)
         learner = self._learners[learner_id] = _Learner(adaptation, held, at_step)
-        if self._recipe is not None:
-            self._recipe.join(learner_id, hello.step, held if at_step else None)
         if at_step and run.progress:  # its next report tells which of its steps the progress refers to
             return None
         wanted = self._wanted(learner_id, run)
@@ -65,14 +63,10 @@ class Schedules:
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""
         self._learners.pop(learner_id, None)
-        if self._recipe is not None:
-            self._recipe.forget(learner_id)
 
     def acknowledge(self, learner_id: int, message: ScheduleApplied) -> None:
         """Record the schedule that a learner now follows."""
         self._learners[learner_id] = _Learner(self._learners[learner_id].adaptation, message.schedule, message.at_step)
-        if self._recipe is not None:
-            self._recipe.acknowledge(learner_id, message.schedule)
 
     def review(self, learner_id: int, run: Schedule, now: float, *, is_waiting: bool = False) -> SetSchedule | None:
         """Return a new schedule for a learner that has reported, if its own is outdated or it waits for one."""

@@ -73,7 +73,7 @@ class Measure:
             return position
         unit, amount = self._run_spec.length
         if unit is Unit.RECIPE_STEPS and not position.progress_per_step:
-            position = position._replace(progress_per_step=1 / amount)
+            position = position._replace(progress_per_step=self._recipe.growth / amount)
         return position._replace(recipe_steps=self._recipe_steps(self._recipe))
 
     def _recipe_steps(self, recipe: Recipe) -> float:

@@ -116,6 +116,8 @@ class SharedProgress:
             schedule, at_step = hello.schedule
             self._tape.record(events.Scheduled(learner_id=learner_id, schedule=schedule, at_step=at_step))
         adaptation = adaptation._replace(stretch=stretch_of(self._run_spec, hello))
+        if self.recipe is not None:
+            self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
         position = self._measure.position([], 0.0, now)
         self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, position))
         self._check_apart(learner_id, hello, now)
@@ -176,6 +178,8 @@ class SharedProgress:
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""
         self._schedules.forget(learner_id)
+        if self.recipe is not None:
+            self.recipe.forget(learner_id)
         self._ended_early.discard(learner_id)
         self._apart.discard(learner_id)
 
@@ -183,6 +187,8 @@ class SharedProgress:
         """Record the schedule that a learner now follows."""
         self._tape.record(events.Scheduled(learner_id=learner_id, schedule=message.schedule, at_step=message.at_step))
         self._schedules.acknowledge(learner_id, message)
+        if self.recipe is not None:
+            self.recipe.acknowledge(learner_id, message.schedule)
         if self._rounds.members[learner_id].activity in FINISHED:  # no later report would set its clock back
             self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
 

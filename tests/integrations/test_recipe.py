@@ -1,0 +1,172 @@
+"""Tests for `--recipe-learners` with Trainer and with Accelerate loops."""
+
+import pytest
+import torch
+from test_attached_loop import Script, accelerator, assert_holds_global, linear  # noqa: F401
+from test_distributed_data import batches, learner, reads, stream, table
+from trainers import make_trainer
+from transformers import Trainer, TrainerCallback
+
+from hf_diloco.integrations.trainer.accumulation import TokenWeights, trainer_step
+from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.protocol.syncer.recipe import Recipe
+
+pytestmark = [pytest.mark.conformance, pytest.mark.fast]
+
+
+class Steps(TrainerCallback):
+    """Records the settings that the optimizer steps with, and the steps that look like the last one."""
+
+    def __init__(self):
+        self.settings, self.last_steps, self.saved_steps = [], [], []
+
+    def on_train_begin(self, args, state, control, optimizer=None, **kwargs):
+        group = optimizer.param_groups[0]
+        optimizer.optimizer.register_step_pre_hook(lambda *_: self.settings.append((group["lr"], *group["betas"])))
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == state.max_steps:
+            self.last_steps.append(state.global_step)
+
+    def on_save(self, args, state, control, **kwargs):
+        self.saved_steps.append(state.global_step)
+
+
+@pytest.fixture
+def half_batch(monkeypatch):
+    """Give the only learner half of each step, which makes divided training repeatable."""
+    monkeypatch.setattr(Recipe, "adapt", lambda self, learner_id, schedule: schedule._replace(batch_share=0.5))
+
+
+@pytest.mark.parametrize(
+    ("make", "length"), [(table, {"num_train_epochs": 2.5}), (table, {"max_steps": 11}), (stream, {"max_steps": 3})]
+)
+def test_single_learner_equals_plain_training(run, make, length):
+    run = run(recipe_learners=1, wire_format="fp32")
+    arguments = {"gradient_accumulation_steps": 3, "warmup_steps": 2, **length}
+    plain = learner(run, None, make(42), **arguments)
+    plain.train()
+    run.train(alone := learner(run, 0, make(42), **arguments))
+    assert batches(alone) == batches(plain)
+    assert alone.recorder.rates == plain.recorder.rates
+    torch.testing.assert_close(alone.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
+    assert not run.lines("warning")
+
+
+@pytest.mark.usefixtures("half_batch")
+def test_divided_step_equals_that_of_a_script_with_less_accumulation(run):
+    run = run(recipe_learners=1, wire_format="fp32")
+    plain = learner(run, None, table(48), gradient_accumulation_steps=2, lr_scheduler_type="constant")
+    plain.train()
+    run.train(divided := learner(run, 0, table(48), gradient_accumulation_steps=4, lr_scheduler_type="constant"))
+    assert divided.state.global_step == plain.state.global_step == 12
+    assert batches(divided) == batches(plain)
+    torch.testing.assert_close(divided.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
+
+
+def test_two_learners_begin_with_half_a_step_each_and_share_the_epoch(run):
+    run = run(recipe_learners=1, expected_learners=2)
+    trainers = [learner(run, who, table(200), gradient_accumulation_steps=4, num_train_epochs=1) for who in range(2)]
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(200), 1)
+    first_steps = [step for line in run.lines("data") for step in line["report"]["steps"] if step[0] == 1]
+    assert {sum(stop - start for start, stop in step[1]) for step in first_steps} == {8}
+
+
+def test_one_learner_trains_the_examples_of_a_recipe_for_four(run):
+    run = run(recipe_learners=4)
+    arguments = {"max_steps": 5, "lr_scheduler_type": "constant", "save_strategy": "steps", "save_steps": 1000}
+    trainer = learner(run, 0, table(200), **arguments)
+    trainer.add_callback(steps := Steps())
+    run.train(trainer)
+    assert reads(trainer).total() == 5 * 4 * 4
+    assert set(steps.settings) == {(1e-3 / 2, 0.9**0.25, 0.999)}
+    assert trainer.optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+    assert steps.last_steps == steps.saved_steps == [20]
+    status = run.syncer.status()
+    assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
+
+
+def test_run_is_extended_by_a_larger_max_steps(run):
+    for max_steps, num_new in (4, 4), (7, 3):
+        part = run(recipe_learners=2, may_extend=True)
+        part.train(trainer := learner(part, 0, table(200), max_steps=max_steps))
+        assert len(batches(trainer)) == 2 * num_new
+
+
+def test_unmeasured_optimizer_keeps_its_rate(run):
+    run = run(recipe_learners=4)
+    trainer = learner(run, 0, table(16), optim="adagrad", lr_scheduler_type="constant")
+    with pytest.warns(UserWarning, match=r"learner 0 \(Adagrad\) keeps its settings"):
+        run.train(trainer)
+    assert {entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry} == {1e-3}
+
+
+def test_trainer_that_prepares_batches_ahead_is_not_divided(tmp_path):
+    trainer = make_trainer(tmp_path, gradient_accumulation_steps=3)
+    assert trainer_step(trainer) == StepSpec(12, 3)
+    trainer.__class__ = type("Generating", (Trainer,), {"_prepare_inputs": lambda self, inputs: inputs})
+    assert trainer_step(trainer) == StepSpec(12, 1)
+
+
+def test_tokens_keep_the_weight_that_they_have_in_a_whole_step():
+    weights = TokenWeights()
+    divisors = [float(weights.divisor(torch.tensor(count), 1, 1 / 8)) for count in [10, 90] * 50]
+    # The seven other batches of the script's step have 50 labels on average.
+    assert divisors[-2:] == pytest.approx([(10 + 7 * 50) / 8, (90 + 7 * 50) / 8], rel=0.01)
+    assert weights.logged(torch.tensor(90 * 2.5 / divisors[-1])) == pytest.approx(2.5)
+    assert weights.divisor(torch.tensor(10), 8, 1.0) == 10
+
+
+def constant(optimizer):
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1)
+
+
+def train_epochs(script, train_on=Script.train_on):
+    for _ in range(2):
+        for batch in script.loader:
+            train_on(script, batch)
+    return script
+
+
+@pytest.mark.usefixtures("half_batch")
+def test_divided_loop_has_the_gradients_of_a_loop_with_less_accumulation(run, accelerator):  # noqa: F811
+    run = run(recipe_learners=1, wire_format="fp32")
+    plain = train_epochs(Script(accelerator(gradient_accumulation_steps=2), constant))
+    divided = train_epochs(Script(accelerator(run, length={"num_epochs": 2}, gradient_accumulation_steps=4), constant))
+    assert divided.seen == plain.seen
+    states = [script.optimizer.state_dict()["state"] for script in (divided, plain)]
+    torch.testing.assert_close(*states, atol=1e-5, rtol=1e-3)
+
+
+@pytest.mark.usefixtures("half_batch")
+def test_loop_that_steps_by_its_own_count_keeps_whole_steps(run, accelerator):  # noqa: F811
+    def train_on(script, batch):
+        script.seen.append(batch)
+        with script.accelerator.accumulate(script.model):
+            script.accelerator.backward(script.model(batch).square().mean())
+            if len(script.seen) % 3 == 0:
+                script.optimizer.step()
+                script.optimizer.zero_grad()
+
+    run = run(recipe_learners=1)
+    script = Script(accelerator(run, length={"num_epochs": 2}, gradient_accumulation_steps=3), constant)
+    train_epochs(script, train_on)
+    assert_holds_global(run, script.model)
+    assert script.optimizer.state_dict()["state"][0]["step"] == len(script.seen) / 3 == 4
+
+
+def test_loop_reaches_its_last_step_with_the_global_model(run, accelerator, monkeypatch):  # noqa: F811
+    # Each step counts for two, as if there were a second learner.
+    monkeypatch.setattr(Recipe, "steps_per_step", lambda self, learner_id: 2.0)
+    run = run(recipe_learners=1)
+    script = Script(accelerator(run), lambda optimizer: linear(optimizer, 16))
+    num_steps = 0
+    for _ in range(3):
+        for batch in script.loader:
+            script.train_on(batch)
+            num_steps += 1
+            if num_steps == 16:
+                break
+    assert num_steps == 16
+    assert_holds_global(run, script.model)
