@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.fragments import Fragment
+from hf_diloco.learner.momentum import MomentumScaling
 from hf_diloco.learner.warm_up import warm_up
 from hf_diloco.protocol.schedule import Schedule
 
@@ -325,10 +326,13 @@ class Learner:
             torch._foreach_mul_([weight.grad for weight in self.weights.values()], self._clipping_correction(norm))
             for optimizer in self._optimizers:
                 optimizer.param_groups[0].update(lr=self._lr, weight_decay=weight_decay)
+                momentum = MomentumScaling(optimizer)
+                momentum.scale(self.schedule.momentum_power)
                 optimizer.step()
+                momentum.restore()
         else:
             correction = self._clipping_correction(self._llama.flat.grad.norm())
-            self._llama.adamw_step(self._lr, weight_decay, correction)
+            self._llama.adamw_step(self._lr, weight_decay, correction, 0.9**self.schedule.momentum_power)
         self.num_tokens += inputs.numel()
         return inputs.numel()
 

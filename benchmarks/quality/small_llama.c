@@ -342,15 +342,15 @@ double batch_loss(Model *d_model, const Model *model, const int64_t *inputs, con
 
 // Clip the gradient's norm to 1 and multiply it by `scale`. Then take step number `step` of AdamW with PyTorch's defaults.
 void adamw(float *restrict weights, const float *restrict gradient, float *restrict mean, float *restrict variance,
-           int step, float lr, float weight_decay, float scale) {
+           int step, float lr, float weight_decay, float scale, float beta) {
     const int size = sizeof(Model) / sizeof(float);
     float squares = 0;
     EACH(i, size) squares += gradient[i] * gradient[i];
     float clip = scale / fmaxf(sqrtf(squares), 1);
-    float rate = lr / (1 - pow(0.9, step)), correction = 1 / sqrt(1 - pow(0.999, step));
+    float rate = lr / (1 - pow(beta, step)), correction = 1 / sqrt(1 - pow(0.999, step));
     EACH(i, size) {
         float clipped = clip * gradient[i];
-        mean[i] += 0.1f * (clipped - mean[i]);
+        mean[i] += (1 - beta) * (clipped - mean[i]);
         variance[i] += 0.001f * (clipped * clipped - variance[i]);
         float deviation = sqrtf(fmaxf(variance[i], FLT_MIN));  // the fast root of a denormal number is not finite
         weights[i] -= lr * weight_decay * weights[i] + rate * mean[i] / (deviation * correction + 1e-8f);

@@ -30,7 +30,7 @@ def _compile(**sizes: int) -> ctypes.CDLL:
         library = ctypes.CDLL(f"{directory}/llama.so")
     library.batch_loss.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int]
     library.batch_loss.restype = ctypes.c_double
-    library.adamw.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int, *[ctypes.c_float] * 3]
+    library.adamw.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int, *[ctypes.c_float] * 4]
     library.forward.argtypes = [ctypes.c_void_p] * 4
     library.backward.argtypes = [ctypes.c_void_p] * 5
     return library
@@ -96,12 +96,12 @@ class SmallLlama:
             self._library.forward(*map(Tensor.data_ptr, (out, activations, self.flat, tokens)))
         return logits
 
-    def adamw_step(self, lr: float, weight_decay: float, scale: float) -> None:
-        """Clip the gradient, multiply it by ``scale``, and update the parameters."""
+    def adamw_step(self, lr: float, weight_decay: float, scale: float, beta: float) -> None:
+        """Clip the gradient, multiply it by ``scale``, and update the parameters with the momentum ``beta``."""
         self._num_steps += 1
         lr *= min(self._num_steps / self._num_warm_up_steps, 1.0)
         pointers = [tensor.data_ptr() for tensor in (self.flat, self.flat.grad, *self._moments)]
-        self._library.adamw(*pointers, self._num_steps, lr, weight_decay, scale)
+        self._library.adamw(*pointers, self._num_steps, lr, weight_decay, scale, beta)
 
     def reset_optimizer(self) -> None:
         """Discard AdamW's state, and warm up the learning rate as a restarted learner does."""

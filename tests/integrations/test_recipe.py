@@ -158,15 +158,17 @@ def test_loop_that_steps_by_its_own_count_keeps_whole_steps(run, accelerator):  
 
 def test_loop_reaches_its_last_step_with_the_global_model(run, accelerator, monkeypatch):  # noqa: F811
     # Each step counts for two, as if there were a second learner.
-    monkeypatch.setattr(Recipe, "steps_per_step", lambda self, learner_id: 2.0)
+    monkeypatch.setattr(Recipe, "steps_per_step", lambda *_: 2.0)
+    monkeypatch.setattr(Recipe, "_plan_first_step", lambda *_: 2.0)
     run = run(recipe_learners=1)
-    script = Script(accelerator(run), lambda optimizer: linear(optimizer, 16))
+    script = Script(accelerator(run), lambda optimizer: linear(optimizer, 14))
     num_steps = 0
     for _ in range(3):
         for batch in script.loader:
             script.train_on(batch)
             num_steps += 1
-            if num_steps == 16:
+            if num_steps == 14:
                 break
-    assert num_steps == 16
+    assert num_steps == 14
+    assert script.optimizer.state_dict()["state"][0]["step"] == 7
     assert_holds_global(run, script.model)

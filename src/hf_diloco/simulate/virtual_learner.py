@@ -20,7 +20,7 @@ from hf_diloco.learner.agreement import Control
 from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import fragment_upload
-from hf_diloco.learner.scheduler_steps import step_by_epochs
+from hf_diloco.learner.scheduler_steps import step_by_epochs, step_by_recipe
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
@@ -42,7 +42,7 @@ class Model(Protocol):
     Some attributes are optional. ``loss`` is reported to the syncer after each step. Before each step, ``schedule`` is
     set to the run's :class:`~hf_diloco.protocol.schedule.Schedule`, whose factors the model should apply, and
     ``positions`` to the list of the step's examples, if the run distributes data. ``adapters`` names the tensors of an
-    adapter, and ``uses_muon`` declares that optimizer.
+    adapter, and ``uses_muon`` declares that optimizer. ``step_spec`` describes its step for ``recipe_learners``.
     """
 
     shapes: dict[str, tuple[int, ...]]  # of the trainable tensors
@@ -308,11 +308,14 @@ class VirtualLearner:
     @property
     def _expects_end(self) -> bool:
         welcome, schedule = self.progress.welcome, self._schedule
-        return bool(welcome and welcome.total_tokens and schedule and not schedule.has_step_left)
+        return bool(welcome and welcome.ends_by_progress and schedule and not schedule.has_step_left)
 
     def _continue(self) -> None:
         data = self._exchange.data
-        global_step = self.progress.clock.global_step
+        welcome, schedule = self.progress.welcome, self._schedule
+        assert welcome is not None
+        assert schedule is not None
+        step = step_by_recipe(schedule) if welcome.recipe_steps else self.progress.clock.global_step
         if self._drain is not None:
             self._wait(self._wait_for_merges)
         elif self._is_over:
@@ -320,13 +323,13 @@ class VirtualLearner:
         elif self._expects_end:
             self._wait(self._wait_for_tokens)
         elif data is None:
-            self._begin_step(global_step)
-        elif (allotment := data.allot(data.cursor.spec.step_size, 0)).spans:
+            self._begin_step(step)
+        elif (allotment := data.allot(schedule.part_of(data.cursor.spec.step_size), 0)).spans:
             self._batch = allotment.spans
             self._tell_model("positions", list(positions_of(self._batch)))
-            step, run = global_step, data.cursor.plan.spec
-            if run.num_epochs and self._schedule:
-                step = step_by_epochs(self._schedule, data.cursor.spec, allotment.progress, run.limit, step, (0, 0))
+            run = data.cursor.plan.spec
+            if run.num_epochs:
+                step = step_by_epochs(schedule, data.cursor.spec, allotment.progress, run.limit, step, (0, 0))
             self._begin_step(step)
         else:
             if self.progress.has_trained:
@@ -343,7 +346,8 @@ class VirtualLearner:
             self.milestones.first_step_at = self._agenda.now
         self._tell_model("schedule", self._schedule)
         self.model.begin_step(schedule_step)
-        self._agenda.after(self.speed.vary(self.speed.step_seconds, self._step_jitter), self._end_step)
+        seconds = self.speed.seconds_for(self.progress.schedule.batch_share)
+        self._agenda.after(self.speed.vary(seconds, self._step_jitter), self._end_step)
 
     def _end_step(self) -> None:
         if not self.is_alive:

@@ -26,7 +26,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.protocol.schedule import TrainingSpec
+from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
 from hf_diloco.protocol.syncer.link_policy import LinkPlan
 from hf_diloco.simulate.real_size import Costs, RealSize
 from hf_diloco.simulate.virtual_learner import Model as Model
@@ -267,6 +267,7 @@ def _hello(config: SyncerConfig, models: Sequence[Model], data: DataSpec | None)
         shapes=tuple(models[0].shapes.items()),
         adapters=tuple(getattr(models[0], "adapters", ())),
         training=TrainingSpec(uses_muon=True) if getattr(models[0], "uses_muon", False) else None,
+        step=getattr(models[0], "step_spec", StepSpec(data.step_size if data else 0)),
         held=(),
         constants_digest="",
         library_version=hf_diloco.__version__,
