@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ from hf_diloco.protocol.syncer.member_states import (
     Instruction,
     Standing,
 )
+from hf_diloco.protocol.syncer.throughput import CombinedWork, Throughput
 from hf_diloco.protocol.transitions import next_state
 
 IDLE_SECONDS = 30.0  # a learner without a step for this long is idle, and rounds do not wait for it
@@ -115,6 +116,7 @@ class Member:
     apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
+    throughput: Throughput = field(default_factory=Throughput)
     upload_meter: LinkMeter = field(default_factory=LinkMeter)
     download_seconds_per_byte: float | None = None  # as it last reported
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
@@ -173,7 +175,8 @@ class Member:
 
     @property
     def tokens_per_second(self) -> float:
-        return self.tokens / self.steps / self.step_seconds
+        """The learner's recent speed. Its first report gives an estimate, and before that the speed is 0."""
+        return self.throughput.tokens_per_second or self.tokens / max(self.steps, 1) / self.step_seconds
 
     @property
     def num_late_requests(self) -> int:
@@ -241,6 +244,11 @@ class Member:
         return self.absent_because if state in ("absent", "left") else ""
 
 
+def combined_work(members: Iterable[Member]) -> CombinedWork:
+    """Return the work that these learners do when all of them train."""
+    return CombinedWork.of({member.learner_id: member.tokens_per_second for member in members})
+
+
 @renamed(look="refresh")
 class Members(dict[int, Member]):
     """A mapping from learner id to ``Member`` for the run's learners, and those that departed most recently."""
@@ -266,6 +274,11 @@ class Members(dict[int, Member]):
         first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
         self.working = [member for member in self.values() if self._is_working(member, now)]
+
+    @property
+    def work(self) -> CombinedWork:
+        """The speeds and the number of the ``working`` learners."""
+        return combined_work(self.working)
 
     def _is_working(self, member: Member, now: float) -> bool:
         """Return whether a learner is training, or was under an earlier syncer and is about to report to this one."""

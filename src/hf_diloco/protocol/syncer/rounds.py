@@ -420,6 +420,7 @@ class Rounds:
         if message.steps > member.steps:
             member.steps = message.steps
             member.tokens = message.tokens
+            member.throughput.record(message)
             member.progressed_at = now
         if message.finished:
             was_stopped_early = member.instruction is Instruction.STOP and self.traffic.upload_seconds(member) > 0

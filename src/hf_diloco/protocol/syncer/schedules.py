@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import statistics
 from dataclasses import dataclass
 
 from hf_diloco.core.settings import SyncerConfig, num_clipped_together
@@ -13,7 +12,6 @@ from hf_diloco.protocol.syncer.member_states import FINISHED, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.recipe import Recipe
 
-_MIN_SPEED = 0.25  # of the mean tokens per second; a slower learner hardly enlarges the combined batch
 _SPEED_TOLERANCE = 0.25  # of `progress_per_step`, on which a learner relies while the syncer is away
 _PAUSE_STEPS, _PAUSE_SECONDS = 2, 0.5  # a learner pauses if it has reported no step for both of these
 _PRECISION = 0.001  # of the progress, which also limits the messages that pile up for a frozen learner
@@ -102,10 +100,9 @@ class Schedules:
         return _send(learner, wanted._replace(min_global_step=float(merged_at)), member.steps)
 
     def _wanted(self, learner_id: int, run: Schedule) -> Schedule:
-        working = self._members.working
         config, adaptation = self._config, self._learners[learner_id].adaptation
         num_learners = (
-            _count_learners(working) if config.is_automatic("expected_learners") else config.expected_learners
+            self._members.work.num_learners if config.is_automatic("expected_learners") else config.expected_learners
         )
         wanted = adaptation._replace(
             progress=run.progress,
@@ -139,10 +136,3 @@ def _differs(held: Schedule, wanted: Schedule) -> bool:
     return wanted != held._replace(
         progress=wanted.progress, progress_per_step=wanted.progress_per_step, min_global_step=0
     )
-
-
-def _count_learners(working: list[Member]) -> int:
-    speeds = [member.tokens_per_second for member in working if member.steps]
-    least = _MIN_SPEED * statistics.fmean(speeds) if speeds else 0.0
-    num_slow = sum(speed < least for speed in speeds)
-    return max(len(working) - num_slow, 1)

@@ -11,7 +11,6 @@ This module measures the work. The equations are in algorithm/weighting.py and a
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable, Mapping, Sequence
 
 from hf_diloco.algorithm.divergence import share_of_diverged
@@ -19,7 +18,8 @@ from hf_diloco.algorithm.weighting import share_of_step, step_scale
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Update, Version
 from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.members import Member, Members, combined_work
+from hf_diloco.protocol.syncer.throughput import CombinedWork
 
 _DELAYED_INTERVALS = 2.5  # between a learner that takes part in every second merge, and one in every third
 
@@ -59,25 +59,21 @@ class WorkShares:
         diverged_share = self._diverged_share(updates)
         if not increments:
             return Shares(len(updates), 0.0, diverged_share)
-        rates = self._token_rates(updates)
-        share = share_of_step(increments, rates)
+        work = self._work(updates)
+        share = share_of_step(increments, work.rates)
         num_tokens = sum(update.tokens for update in increments.values())
         num_missed = min(self._tokens_since_merge(self._members[who], one) for who, one in increments.items())
         # Learners that have left or finished lack a rate, but have taken their part of the step already.
         merged_share = num_tokens / (num_tokens + num_missed)
         part_left = merged_share / max(share, merged_share)
         scale = step_scale(share, self._config.merge) * part_left
-        return Shares(len(rates), scale * (1 - diverged_share), diverged_share)
+        return Shares(work.num_learners, scale * (1 - diverged_share), diverged_share)
 
-    def _token_rates(self, updates: Mapping[int, Update]) -> dict[int, float]:
-        """Return the tokens per second of each learner that has an increment in this merge or is working on one."""
+    def _work(self, updates: Mapping[int, Update]) -> CombinedWork:
+        """Return the work of the learners that have an increment in this merge or are working on one."""
         others = [one for one in self._members.working if one.learner_id not in updates and self._is_awaited(one)]
-        rates = {one.learner_id: one.tokens_per_second for one in others if one.steps}
-        for learner_id, update in updates.items():
-            if update.diverged_at is None:
-                rates[learner_id] = update.tokens / update.steps / self._members[learner_id].step_seconds
-        # After a restart of the syncer, the learners that have yet to report a step have been training too.
-        return dict.fromkeys((one.learner_id for one in others), statistics.fmean(rates.values())) | rates
+        merged = [self._members[learner_id] for learner_id, update in updates.items() if update.diverged_at is None]
+        return combined_work([*others, *merged])
 
     def _tokens_since_merge(self, member: Member, update: Update) -> int:
         """Return the number of tokens that were merged into a fragment since a learner's previous update."""
