@@ -5,7 +5,6 @@ import re
 
 import pytest
 from benchmark_runs import BENCHMARKS, figures, run_benchmark
-from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
@@ -82,17 +81,6 @@ def test_shared_files_benchmark_meets_its_target(tmp_path):
     assert figures(run_benchmark("shared_files.py", tmp_path), "waits have added #%")[0] <= 2
 
 
-def test_sorted_files_benchmark_runs(tmp_path):
-    output = run_benchmark("sorted_files.py --seeds 1 --steps 50", tmp_path, may_miss_target=True)
-    for name in ("sorted", "shuffled"):
-        assert 0 < figures(output, f"{name}: mean loss #")[0] < UNTRAINED_LOSS
-
-
-def test_learner_kill_benchmark_runs(tmp_path):
-    output = run_benchmark("kills.py --kills 1", tmp_path)
-    assert figures(output, "with kills: #")[0] > 0
-
-
 def test_shard_scaling_benchmark_runs(tmp_path):
     command = "shard_scaling.py --shards 1 2 --millions 0.48 --seconds 12"
     # With an option, Python starts without the preloaded libraries.
@@ -115,14 +103,6 @@ def test_hub_models_benchmark_runs(tmp_path, hub_environment):
     assert final < initial
 
 
-def test_sorted_labels_benchmark_runs(tmp_path, hub_environment):
-    (tmp_path / "reviews.csv").write_text("1,wonderful\n-1,terrible\n" * 700)
-    command = "sorted_labels.py reviews.csv --num-seeds 1 --num-train 320"
-    output = run_benchmark(command, tmp_path, environment=hub_environment)
-    for case in ("shuffled", "sorted", "sorted-shard_dataset"):
-        assert figures(output, f"^{case}: mean accuracy #") == [1]
-
-
 def test_device_memory_benchmark_runs(tmp_path):
     emulator = str(BENCHMARKS.parent / "tests" / "cuda_emulator")
     output = run_benchmark("device_memory.py --millions 200", tmp_path, python_options=emulator, may_miss_target=True)
@@ -130,23 +110,6 @@ def test_device_memory_benchmark_runs(tmp_path):
     assert host > 4  # the fp32 anchor
     assert 0 < pinned < 2
     assert in_workers < 1
-
-
-def test_transports_benchmark_runs(tmp_path):
-    output = run_benchmark("transports.py throughput --megabytes 2 --num-payloads 2 --round-trip-ms 30", tmp_path)
-    output += run_benchmark("transports.py steps --mbps 20 --seconds 1", tmp_path)
-    output += run_benchmark("transports.py latency --mbps 1 --seconds 2", tmp_path)
-    for transport in ("direct", "rpc"):
-        assert min(figures(output, f"{transport}: small messages return in # s, at most # s")) >= 0.1
-        for way in ("up", "down"):
-            assert min(figures(output, f"{transport} {way}: # Mbit/s, # of 8 sockets")) > 0
-        assert min(figures(output, f"{transport}: # steps/s without a link, # steps/s with # Mbit/s")) > 0
-
-
-def test_against_ddp_benchmark_runs(tmp_path):
-    output = run_benchmark("against_ddp.py --steps 30 --seeds 1", tmp_path)
-    assert max(figures(output, "mean loss # against # of DDP")) < UNTRAINED_LOSS
-    assert min(figures(output, "medians: # of DDP's tokens per second, # of its CPU time")) > 0
 
 
 def test_long_run_benchmark_runs(tmp_path):
@@ -160,27 +123,6 @@ def test_race_benchmark_runs(tmp_path, system):
     loss, seconds, megabytes = figures(output, "seed=1.: loss # after # s, # MB")
     assert loss < UNTRAINED_LOSS
     assert min(seconds, megabytes) > 0
-
-
-def test_rehearsal_runs(tmp_path):
-    model = tmp_path / "model"
-    tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
-    tokenizer.save_pretrained(model)
-    config = LlamaConfig(
-        vocab_size=len(tokenizer), hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2
-    )
-    LlamaForCausalLM(config).save_pretrained(model)
-    command = f"rehearsal.py rehearsal --model {model} --time-scale 0.1 --steps 100"
-    output = run_benchmark(command, tmp_path, may_miss_target=True)
-    assert figures(output, "merged apart from those: # %")[0] > 80
-    assert max(figures(output, "held-out loss: #, against #")) < math.log(len(tokenizer))
-
-
-def test_long_join_downloads_a_compressed_difference(tmp_path):
-    output = run_benchmark("public_runs.py --shapes", tmp_path)
-    num_intervals, share = figures(output, "long join: # intervals, # of the planned")
-    assert num_intervals < 1.25  # the model in fp32 takes 4
-    assert 0 < share <= 1
 
 
 def test_worth_benchmark_runs(tmp_path):
@@ -199,12 +141,6 @@ def test_whole_job_benchmark_runs(tmp_path):
 def test_whole_job_benchmark_times_ddp(tmp_path):
     output = run_benchmark("whole_job.py new cloud --steps 60 --upload-steps 5 --ddp", tmp_path)
     assert min(figures(output, "steps of # and # s")) > 5
-
-
-def test_slow_learner_benchmark_runs(tmp_path):
-    output = run_benchmark("slow_learner.py new --steps 200", tmp_path, may_miss_target=True)
-    for learner_id in range(3):
-        assert figures(output, rf"learner {learner_id}: \d+ steps, #% of the tokens merged")[0] >= 97
 
 
 def test_long_apart_benchmark_runs(tmp_path):

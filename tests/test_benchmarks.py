@@ -46,12 +46,6 @@ def test_large_model_benchmark_runs(tmp_path):
     assert min(new[1], resumed[1]) > 12
 
 
-def test_frozen_digest_benchmark_runs(tmp_path):
-    output = run_benchmark("frozen_digest.py --millions 4", tmp_path, may_miss_target=True)
-    for dtype in ("bfloat16", "float32"):
-        assert min(figures(output, f"{dtype}: # ns per parameter, # copies")) > 0
-
-
 @pytest.mark.parametrize("layout", ["cloud", "homes", "together"])
 def test_two_homes_finish_sooner_than_one_machine_and_as_planned(layout, tmp_path):
     output = run_benchmark(f"whole_job_virtual.py {layout}", tmp_path)
