@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-NEAR = "10.91.0.1"  # the address of the current namespace, once path 0 exists
-
 
 @dataclass(frozen=True)
 class Link:
@@ -22,7 +20,6 @@ class Link:
     mbps: float
     round_trip_ms: float
     loss_percent: float = 0.0
-    congestion_control: str | None = None  # default: the system's
     upload_mbps: float | None = None  # from the far namespace, if it differs from `mbps`
 
 
@@ -59,8 +56,6 @@ def emulated_path(link: Link | None, directory: Path, index: int = 0) -> Iterato
             _run(*ip, "link", "set", "lo", "up")
             _run(*ip, "address", "add", f"{address}/24", "dev", device)
             _run(*ip, "link", "set", device, "mtu", mtu, "txqueuelen", "5000", "up")
-            if link and link.congestion_control:
-                _run(*ip, "route", "replace", f"10.91.{index}.0/24", "dev", device, "congctl", link.congestion_control)
         _run("ip", "-n", namespace, "route", "add", "10.91.0.0/16", "via", f"10.91.{index}.1")
         Path(f"/proc/sys/net/ipv4/conf/{near}/forwarding").write_text("1")
         yield namespace
