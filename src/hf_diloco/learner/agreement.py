@@ -33,7 +33,8 @@ _FIELDS = 3  # per operation: kind (0: none), fragment index, outer step
 _SCALARS = 4  # at the start of the header: control, steps, tokens, interrupted
 _HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that received its payload
 _OPERATIONS = slice(_HELD.stop, _HELD.stop + _FIELDS * _WINDOW)
-_SCHEDULE = slice(_OPERATIONS.stop, _OPERATIONS.stop + len(Schedule._fields))  # the bits of its floats, or zeros
+# The header holds integers, so a schedule's float64 fields are reinterpreted as int64. All zeros mean no new schedule.
+_SCHEDULE = slice(_OPERATIONS.stop, _OPERATIONS.stop + len(Schedule._fields))
 _SIZE = _SCHEDULE.stop
 
 

@@ -93,7 +93,7 @@ class Site:
     syncer_memory_bytes: float = math.inf  # per host
     syncer_cpu: SyncerCpu | None = None  # None: never the limit
     round_trip_seconds: float = 0.0
-    learner_download_mbit: float | None = None  # if it differs
+    learner_download_mbit: float | None = None  # None means that a learner downloads as fast as it uploads.
 
     @property
     def downstream(self) -> Site:

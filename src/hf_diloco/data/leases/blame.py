@@ -125,7 +125,8 @@ class Blame:
         # At the end of the data, a new process has nothing else on which to show that it is healthy.
         has_few_suspects = len(quarantine.suspects) <= _MAX_LAST_SUSPECTS
         is_last = has_few_suspects and data.num_trained > 0 and not self._has_free_data(reader)
-        # A reader reports a file only if it can read others, and it may be unable to fill a batch without this one.
+        # The report of a bad file needs no trained step as proof of health. A reader sends it only if it can read
+        # other files, and those may hold too few examples for a step.
         is_healthy = reader.is_healthy or is_last or fault.is_shard
         at_step = reader.num_records if fault.is_fatal else 0
         suspect = quarantine.blame(fault, learner_id, at_step, is_healthy=is_healthy)

@@ -23,7 +23,9 @@ from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 
 logger = logging.getLogger(__name__)
 
-_CHECK_EVERY = 1 << 16  # examples of a stream, in addition to every power of two
+# To check that all learners see the same stream, a reader hashes each example whose position in the epoch is a power
+# of two or a multiple of this number.
+_CHECK_EVERY = 1 << 16
 _REPORT_SKIPPING_SECONDS = 30.0
 
 

@@ -52,7 +52,9 @@ def probe_table(dataset: Any) -> TableProbe:
     values: dict[int, dict[str, Value]] = {}
     first, second = (column_digests(_readable(dataset, indices, values), seed=0) for _ in range(2))
     generators = tuple(state.used_generators())
-    if first == second:  # whatever else has changed is a cache
+    # If both reads agree, the state that they changed does not affect the examples. Apart from the random generators,
+    # it is then taken for a cache and kept.
+    if first == second:
         state.restore_generators()
     else:
         state.restore()
