@@ -1,9 +1,10 @@
-"""Explains the errors that arise when a new release of a library lacks a private name that hf-diloco uses."""
+"""Knows the versions of other libraries, and explains errors that arise when one lacks a private name that we use."""
 
 from __future__ import annotations
 
 import contextlib
 import inspect
+import sys
 from collections.abc import Iterator
 from types import ModuleType
 
@@ -35,6 +36,14 @@ _ATTRIBUTES = {
     "transformers": ("_save_checkpoint",),
 }  # fmt: skip
 _MODULES = ("datasets.iterable_dataset", "torch.nn.modules.batchnorm", "torch.utils.data._utils")
+_OTHER_LIBRARIES = ("bitsandbytes", "diffusers", "numpy", "sentence_transformers", "tokenizers", "trl")
+
+
+def loaded_versions() -> dict[str, str]:
+    """Return the versions of the imported libraries that shape a model or its data, without suffixes such as +cpu."""
+    names = sorted({*TESTED_VERSIONS, *_OTHER_LIBRARIES})
+    versions = {name: getattr(sys.modules.get(name), "__version__", None) for name in names}
+    return {name: str(version).partition("+")[0] for name, version in versions.items() if version}
 
 
 @contextlib.contextmanager

@@ -139,3 +139,22 @@ def test_run_with_the_file_keys_of_release_0_5_continues(run, tmp_path, monkeypa
     assert num_read == reads(before, after).total() > len(reads(before)) > 0
     assert coverage(second) == [(num_read, 0, None)]
     assert not second.lines("warning")
+
+
+def test_learners_with_other_columns_share_both_epochs(run, no_spare_data):
+    run = run(expected_learners=2, min_quorum=2)
+    trainers = [learner(run, 0, table(24)), learner(run, 1, table(24).add_column("labels", [0] * 24))]
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(24), 2)
+    assert not run.lines("warning")
+
+
+def test_declared_data_extends_a_stored_run(run, monkeypatch):
+    first = run()
+    first.train(learner(first, 0, table(12).add_column("labels", [0] * 12)))
+    monkeypatch.setenv("HF_DILOCO_SAME_DATA", "1")
+    second = run(may_extend=True)
+    second.train(after := learner(second, 0, table(12).add_column("labels", [1] * 12), num_train_epochs=3))
+    assert reads(after) == dict.fromkeys(range(12), 1)
+    assert coverage(second) == [(36, 0, 0)]
+    assert not second.lines("warning")

@@ -148,6 +148,14 @@ class RunSpec:
         self.hello = dataclasses.replace(self.hello, training=event.spec)
         self.training_key = event.run_key
 
+    def complete_from(self, hello: Hello) -> None:
+        """Describe the base model of a run that has stored only its digest, once a learner has exactly that model.
+
+        The traits stay unknown, because the run's own learners may differ in them and must be able to return.
+        """
+        if self.hello.frozen is None and hello.constants_digest == self.hello.constants_digest:
+            self.hello = dataclasses.replace(self.hello, frozen=hello.frozen)
+
     @property
     def legacy_digest(self) -> str:
         """The digest of the frozen parameters if an earlier release computed it, which learners check themselves."""

@@ -11,19 +11,20 @@ from hf_diloco.protocol.data_records import ColumnSample, DataSample, DataSpec
 _MAX_RELATIVE_ERROR = 0.02  # a few roundings to bf16, as in log probabilities that another GPU has computed
 _MAX_SHARE_OF_SPREAD = 0.5  # independent draws of the same quantity differ by 1.4 times their spread
 _NEGLIGIBLE_ERROR = 1e-5
+_TOKEN_COLUMNS = ("input_ids", "chosen_ids", "completion_ids")
 
 
 def find_dataset(datasets: Mapping[str, DatasetState], spec: DataSpec) -> str | None:
     """Return the name of the dataset that ``spec`` describes, among those that are not leased by file."""
     known = {name: data.spec for name, data in datasets.items() if data.catalog is None}
-    for name in (spec.alias, spec.dataset):  # a run of an earlier release has only a fingerprint
+    for name in (spec.same_as, spec.alias, spec.dataset):  # a run of an earlier release has only a fingerprint
         if name in known:
             return name
     return next((name for name, other in known.items() if is_same_dataset(spec, other)), None)
 
 
 def is_same_dataset(own: DataSpec, other: DataSpec) -> bool:
-    """Return whether two datasets hold the same examples in the same order, apart from the rounding of floats."""
+    """Return whether two datasets hold the same examples in the same order, however a machine stores them."""
     if own.sample is None or other.sample is None:
         return own.dataset == other.dataset
     return _sample_difference(own.sample, other.sample, "examples") is None
@@ -73,12 +74,17 @@ def _repetition(spec: DataSpec) -> str:
 def _sample_difference(own: DataSample, other: DataSample, unit: str) -> str | None:
     if own.size != other.size:
         return f"it has {own.size:,} {unit} instead of {other.size:,}"
-    if names := {column.name for column in own.columns} ^ {column.name for column in other.columns}:
-        return f"only one of them has the column {min(names)!r}"
-    pairs = list(zip(own.columns, other.columns, strict=False))
-    if differing := [first.name for first, second in pairs if first.digest != second.digest]:
+    other_columns = {column.name: column for column in other.columns}
+    pairs = [(column, other_columns[column.name]) for column in own.columns if column.name in other_columns]
+    unpaired = {column.name for column in own.columns} ^ other_columns.keys()
+
+    # Tokens identify an example. Whether labels and masks are stored beside them depends on the library's release.
+    if unpaired and not any(column.name in _TOKEN_COLUMNS for column, _ in pairs):
+        return f"only one of them has the column {min(unpaired)!r}"
+    if differing := [first.name for first, second in pairs if not _has_same_content(first, second)]:
         indices = [index for index, _ in set(own.rows) ^ set(other.rows)]
-        return f"the column {differing[0]!r} differs, first seen at example {min(indices, default=0):,}"
+        place = "" if unpaired else f", first seen at example {min(indices, default=0):,}"
+        return f"the column {differing[0]!r} differs{place}"
     if differing := [first.name for first, second in pairs if not _has_close_floats(first, second)]:
         return f"the numbers in the column {differing[0]!r} differ by more than rounding"
     if own.partition != other.partition:
@@ -86,6 +92,10 @@ def _sample_difference(own: DataSample, other: DataSample, unit: str) -> str | N
     if own.order != other.order:
         return "their samplers put the same examples in different orders"
     return None
+
+
+def _has_same_content(first: ColumnSample, second: ColumnSample) -> bool:
+    return first.digest in (second.digest, second.truncated_digest) or first.truncated_digest == second.digest
 
 
 def _has_close_floats(first: ColumnSample, second: ColumnSample) -> bool:

@@ -75,7 +75,7 @@ def sampler_source(
     epoch_size = (sum(map(len, batches)) if size else len(batches)) * (num_ranks if is_per_rank else 1)
     if getattr(sampler, "drop_last", False) and size and epoch_size > batch_size:
         epoch_size -= epoch_size % batch_size
-    probe = probe_table(loader.dataset)
+    probe = probe_table(loader.dataset, loader.collate_fn)
     spec = DataSpec(probe.fingerprints.current, "sampler", epoch_size, batch_size * batches_per_step, seed)
     source = Source(
         dataset=loader.dataset,

@@ -42,7 +42,7 @@ def table_fingerprint(dataset: Any) -> str:
     return probe_table(dataset).fingerprints.current
 
 
-def probe_table(dataset: Any) -> TableProbe:
+def probe_table(dataset: Any, collator: Any = None) -> TableProbe:
     """Read a sample of a map-style dataset twice, and undo any effect of that on the examples that it returns."""
     if isinstance(dataset, datasets.Dataset):
         dataset = dataset.with_format(None)
@@ -50,7 +50,7 @@ def probe_table(dataset: Any) -> TableProbe:
     indices = sorted({(size - 1) * sample // (NUM_SAMPLES - 1) for sample in range(NUM_SAMPLES)})
     state = DatasetState(dataset)
     values: dict[int, dict[str, Value]] = {}
-    first, second = (column_digests(_readable(dataset, indices, values), seed=0) for _ in range(2))
+    first, second = (column_digests(_readable(dataset, indices, values, collator), seed=0) for _ in range(2))
     generators = tuple(state.used_generators())
     # If both reads agree, the state that they changed does not affect the examples. Apart from the random generators,
     # it is then taken for a cache and kept.
@@ -63,7 +63,7 @@ def probe_table(dataset: Any) -> TableProbe:
     return TableProbe(combine(size, stable), first == second, generators, sample)
 
 
-def _readable(dataset: Any, indices: list[int], values: dict[int, dict[str, Value]]) -> Iterator[Any]:
+def _readable(dataset: Any, indices: list[int], values: dict[int, dict[str, Value]], collator: Any) -> Iterator[Any]:
     """Yield examples and record their values. One bad example is left for the quarantine; a second one raises."""
     has_failed = False
     for index in indices:
@@ -74,7 +74,7 @@ def _readable(dataset: Any, indices: list[int], values: dict[int, dict[str, Valu
                 raise
             has_failed = True
         else:
-            values[index] = values_of(example)
+            values[index] = values_of(example, collator)
             yield example
 
 
@@ -84,13 +84,23 @@ def columns_of(example: Any) -> dict[str, Any]:
     return {str(name): value for name, value in columns.items()} if isinstance(columns, Mapping) else {"": example}
 
 
-def values_of(example: Any) -> dict[str, Value]:
+def values_of(example: Any, collator: Any = None) -> dict[str, Value]:
     """Separate the floats of each column of an example from a digest of the rest."""
     values = {}
     for name, value in columns_of(example).items():
         floats: list[float] = []
-        values[name] = Value(digest_of(content_of(value, removed=floats)), floats)
+        values[name] = Value(digest_of(content_of(value, removed=floats)), floats, _truncated_digest(value, collator))
     return values
+
+
+def _truncated_digest(value: Any, collator: Any) -> int | None:
+    """Hash what a collator of TRL keeps of a long list of tokens. Newer releases truncate the dataset instead."""
+    collator = getattr(collator, "data_collator", collator)  # Trainer may wrap it to remove columns.
+    max_length = getattr(collator, "max_length", None)
+    mode = getattr(collator, "truncation_mode", None)
+    if mode is None or not isinstance(max_length, int) or not isinstance(value, list) or len(value) <= max_length:
+        return None
+    return digest_of(content_of(value[-max_length:] if mode == "keep_end" else value[:max_length]))
 
 
 def example_digest(example: Any) -> int:

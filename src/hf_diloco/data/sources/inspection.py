@@ -170,7 +170,7 @@ def _prepared_source(
 
 
 def _described_table(source: Source) -> Source:
-    probe = probe_table(source.dataset)
+    probe = probe_table(source.dataset, source.loader.collate_fn)
     spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias, sample=probe.sample)
     return replace(source, spec=spec, generators=probe.generators, is_stable=probe.is_stable)
 

@@ -54,7 +54,12 @@ class StreamProbe(NamedTuple):
 
 
 def probe_stream(
-    dataset: Any, *, is_reproducible: bool = False, may_shuffle: bool = True, has_workers: bool = False
+    dataset: Any,
+    *,
+    is_reproducible: bool = False,
+    may_shuffle: bool = True,
+    has_workers: bool = False,
+    collator: Any = None,
 ) -> StreamProbe:
     """Fingerprint an iterable dataset by its first examples, and find out how to read them again.
 
@@ -64,6 +69,7 @@ def probe_stream(
         may_shuffle: Whether the stream may draw its order from the global generators when a pass starts. One that draws
             from them for every example is a random sampler, whose learners need no common order.
         has_workers: Whether the stream is trained on through DataLoader workers, which read copies of it.
+        collator: The function that makes batches of the examples, which may truncate them.
 
     Raises:
         NotDistributableError: The stream cannot be read twice, or yields other examples the second time.
@@ -74,7 +80,7 @@ def probe_stream(
         raise NotDistributableError("the stream reads from an open file or a queue")
     state = DatasetState(dataset)
     is_seeded = isinstance(dataset, datasets.IterableDataset)
-    read = partial(_Head, dataset, state, reads_copy=has_workers or is_seeded)
+    read = partial(_Head, dataset, state, collator, reads_copy=has_workers or is_seeded)
     passes = None
     try:
         first = read(seed=0)
@@ -128,7 +134,8 @@ class _Head:
         starts_with_copies: Whether the first two examples are equal.
     """
 
-    def __init__(self, dataset: Any, state: DatasetState, *, seed: int, reads_copy: bool) -> None:
+    def __init__(self, dataset: Any, state: DatasetState, collator: Any, *, seed: int, reads_copy: bool) -> None:
+        self._collator = collator
         self._columns: dict[str, list[int]] = defaultdict(list)  # a hash of each value
         self.examples: list[dict[str, Value]] = []
         self._global_states: list[int] = []  # likewise, after each example
@@ -158,7 +165,7 @@ class _Head:
                 own_states.append(hash(state_of(generator)))
             for name, value in columns_of(example).items():
                 self._columns[name].append(hash(content_of(value)))
-            self.examples.append(values_of(example))
+            self.examples.append(values_of(example, self._collator))
             yield example
 
 

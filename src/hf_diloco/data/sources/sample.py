@@ -25,6 +25,7 @@ class Value(NamedTuple):
 
     digest: int  # of everything but its floats
     floats: list[float]
+    truncated_digest: int | None = None  # of the part that the collator keeps, if it drops any
 
 
 def summarize(size: int, examples: Mapping[int, Mapping[str, Value]], names: Collection[str]) -> DataSample:
@@ -32,16 +33,19 @@ def summarize(size: int, examples: Mapping[int, Mapping[str, Value]], names: Col
     columns = {name: [example.get(name, Value(0, [])) for example in examples.values()] for name in sorted(names)}
     rows = []
     for number, index in enumerate(examples):
-        rows.append((index, _digest([values[number] for values in columns.values()], num_bytes=2)))
+        rows.append((index, _digest([values[number].digest for values in columns.values()], num_bytes=2)))
     return DataSample(size, tuple(_column(name, values) for name, values in columns.items()), tuple(rows))
 
 
-def _digest(values: list[Value], num_bytes: int) -> str:
-    return hashlib.blake2b(repr([value.digest for value in values]).encode(), digest_size=num_bytes).hexdigest()
+def _digest(digests: list[int], num_bytes: int) -> str:
+    return hashlib.blake2b(repr(digests).encode(), digest_size=num_bytes).hexdigest()
 
 
 def _column(name: str, values: list[Value]) -> ColumnSample:
-    column = ColumnSample(name, _digest(values, num_bytes=6))
+    column = ColumnSample(name, _digest([value.digest for value in values], num_bytes=6))
+    if any(value.truncated_digest for value in values):
+        truncated = [value.truncated_digest or value.digest for value in values]
+        column = column._replace(truncated_digest=_digest(truncated, num_bytes=6))
     if not any(value.floats for value in values):
         return column
     numbers = np.zeros((len(values), _NUM_FLOATS))

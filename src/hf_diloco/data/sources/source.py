@@ -62,6 +62,11 @@ class Source:
     decay_steps: int = 0  # likewise, at the end of the schedule
     bookmark: str = ""  # the position in a stream of files, from the checkpoint that the learner resumes from
 
+    @property
+    def form(self) -> object:
+        """Equal for learners that store the examples alike. Only those can compare the content of later examples."""
+        return self.spec.dataset if self.spec.sample is None else self.spec.sample.rows
+
     def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
         """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""
         num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0

@@ -46,7 +46,10 @@ def described(source: Source, survey: FileSurvey | None = None) -> Source:
         source = _with_files(source, survey)
     except NotSplittableError as error:
         source = replace(source, why_unsplit=str(error))
-    probe = source.survey.probe if source.survey else probe_stream(dataset, has_workers=source.loader.num_workers > 0)
+    if source.survey:
+        probe = source.survey.probe
+    else:
+        probe = probe_stream(dataset, has_workers=source.loader.num_workers > 0, collator=source.loader.collate_fn)
     spec = source.spec._replace(dataset=probe.fingerprints.current, alias=probe.fingerprints.alias, sample=probe.sample)
     source = replace(source, spec=spec, passes=probe.passes, generators=probe.generators)
     return _with_repetition(source) if probe.starts_with_copies and _may_repeat(source) else source

@@ -2,7 +2,8 @@
 
 | A difference in | Result |
 |---|---|
-| The version, the model, the length or the order of the data | The learner is refused. |
+| The model, the tokenizer, the libraries or the examples | See :mod:`.differences`. |
+| The version of hf-diloco, the length or the order of the data | The learner is refused. |
 | The peak learning rate or the weight decay | It adopts the run's value if a factor can achieve that. A warning. |
 | The optimizer, the scheduler, its values or the warm-up | A warning |
 | The number of steps that its epochs take | Its schedule is stretched to that of the run. |
@@ -11,18 +12,25 @@
 
 from __future__ import annotations
 
+import logging
 import math
+from dataclasses import replace
 from typing import NamedTuple
 
 import hf_diloco
-from hf_diloco.core.fragments import first_difference, most_fragments
+from hf_diloco.core.fragments import most_fragments
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.declaration import resolve_declaration
 from hf_diloco.errors import ConfigError, Setting
-from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
 from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
+from hf_diloco.syncer.learners.differences import accepted_differences, libraries_note, model_mismatch, model_warnings
+
+logger = logging.getLogger(__name__)
 
 _CURVE_TOLERANCE = 0.02  # of the peak rate
 
@@ -42,20 +50,28 @@ class Admission(NamedTuple):
     rejection_reason: str | None = None
     adaptation: Schedule = Schedule()  # turns the settings of its script into those of the run
     differences: tuple[Difference, ...] = ()
+    warnings: tuple[str, ...] = ()  # about anything but the optimizer and its schedule
+    data: DataSpec | None = None  # replaces `Hello.data`
 
 
 def check_learner(run_spec: RunSpec, data: Distribution, learner_id: int, hello: Hello) -> Admission:
     """Decide whether a learner may join, and how it has to adapt."""
-    reason = rejection_reason(run_spec, hello)
+    declaration = resolve_declaration(data.state, learner_id, hello)
+    hello = replace(hello, data=declaration.spec)
+    reason = rejection_reason(run_spec, hello) or declaration.rejection_reason
     if not reason and run_spec.num_epochs is not None:
         # A site may train its own corpus for another number of epochs.
         own_epochs = hello.data.num_epochs if hello.data else None
         reason = epochs_mismatch(data.num_epochs_of(hello.data) or own_epochs or run_spec.num_epochs, hello)
     if reason := reason or data.rejection_reason(learner_id, hello):
-        return Admission(reason)
-    if run_spec.hello.training is None or hello.training is None:
-        return Admission()
-    return _compare_training(hello.training, run_spec.hello.training)
+        return Admission(reason + libraries_note(run_spec, hello))
+    if accepted := accepted_differences(run_spec, hello):
+        logger.info("[syncer] Accepted these differences of learner %d: %s.", learner_id, ", ".join(accepted))
+    admission = Admission()
+    if run_spec.hello.training is not None and hello.training is not None:
+        admission = _compare_training(hello.training, run_spec.hello.training)
+    warnings = (*model_warnings(run_spec, learner_id, hello), *declaration.warnings)
+    return admission._replace(warnings=warnings, data=hello.data)
 
 
 def _compare_training(own: TrainingSpec, shared: TrainingSpec) -> Admission:
@@ -180,26 +196,12 @@ def _steps_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
 
 def rejection_reason(run_spec: RunSpec, hello: Hello) -> str | None:
     """Return why a learner's version, model, steps or shards do not fit the run and a suggested fix, or ``None``."""
-    first = run_spec.hello
-    who = f"learner {run_spec.learner_id} (first in this run)"
     if hello.library_version != hf_diloco.__version__:
         return (
             f"this learner runs hf-diloco {hello.library_version}, the syncer {hf_diloco.__version__}. Install the "
             "same version on both."
         )
-    difference = first_difference(dict(first.shapes), dict(hello.shapes))
-    if difference:
-        return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
-    checks_itself = run_spec.legacy_digest and hello.constants_digest.startswith(DIGEST_PREFIX)
-    digests = (hello.constants_digest, hello.earlier_digest or hello.constants_digest)
-    if first.constants_digest not in digests and not checks_itself:
-        return (
-            f"this learner's frozen parameters or persistent buffers differ from those of {who} (digest "
-            f"{hello.constants_digest[-12:]} instead of {first.constants_digest[-12:]}). Load the same base model "
-            "and revision. If the script initializes some of them at random, call set_seed() with the same seed on "
-            "every learner before it creates the model."
-        )
-    if reason := _steps_mismatch(run_spec, hello):
+    if reason := model_mismatch(run_spec, hello) or _steps_mismatch(run_spec, hello):
         return reason
     if None not in (hello.num_shards, run_spec.config.num_shards) and hello.num_shards != run_spec.config.num_shards:
         return (

@@ -1,0 +1,37 @@
+"""The records in which a learner describes its model and its machine. ``syncer/learners/differences.py`` compares them.
+
+Checkpoints store these records by the order of their fields, so new fields go last.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+TraitKind = Literal[
+    "library", "attention", "loading", "configuration", "tokenizer", "dropout", "vocabulary", "labels", "adapter"
+]
+HalfDtype = Literal["bfloat16", "float16"]
+
+
+class Trait(NamedTuple):
+    """One fact about a learner, such as ``Trait("labels", "label 0", "'negative'")``.
+
+    A trait is compared only if both learners have one of that kind and name. A release that changes how a value is
+    written must therefore change the name too, or stored runs would refuse their own learners.
+    """
+
+    kind: TraitKind
+    name: str
+    value: str
+
+
+class FrozenTensor(NamedTuple):
+    """Identifies a frozen parameter or a persistent buffer. See :mod:`hf_diloco.model.frozen`."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str = ""
+    digest: str = ""  # This covers the exact values. It is empty if the learner takes them from the run.
+    signs: str = ""  # This digest covers the sign bits. It is empty for integers and quantized values.
+    sample: str = ""  # A few values are given as fp32, in base64.
+    rounded_to: tuple[HalfDtype, ...] = ()  # The values may have been rounded to these types.

@@ -1,0 +1,277 @@
+"""Tests each row of the table of differences between machines. The date has its own tests, in test_run_date.py."""
+
+import json
+import logging
+from dataclasses import replace
+from types import SimpleNamespace
+
+import datasets
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from tokenizers import Tokenizer, models
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+import hf_diloco
+from hf_diloco import SyncerConfig
+from hf_diloco.data.sources.fingerprint import probe_table
+from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.shared.model_files import model_files
+from hf_diloco.learner.description import declares_same_data, frozen_of, traits_of
+from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.model.vocabulary import tokenizer_traits
+from hf_diloco.protocol.data_records import DataSpec, FileList, file_key
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.traits import Trait
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.data.distribution import Distribution
+from hf_diloco.syncer.learners.admission import check_learner
+
+pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]
+
+HELLO = Hello(
+    incarnation="a", host="", shapes=(("weight", (4, 4)),), constants_digest="", total_steps=10, num_shards=None,
+    library_version=hf_diloco.__version__, global_step=0, held=(),
+)  # fmt: skip
+TEXTS = [f"{number}.5\n" for number in range(40)]
+CRLF_TEXTS = [text.replace("\n", "\r\n") for text in TEXTS]
+TOKENS = [list(range(number, number + 2 + number % 5)) for number in range(40)]
+LIBRARIES = "Its libraries differ from those that the run began with: trl is 1.5.1 instead of 1.20.0."
+
+
+class Run:
+    """Admits learners to a run that was stored and loaded again."""
+
+    def __init__(self, first):
+        stored = json.dumps(RunSpec.from_first(SyncerConfig(), 0, first).to_dict())
+        self.spec = RunSpec.from_dict(json.loads(stored))
+        self.warnings = []
+        tape = SimpleNamespace(record=lambda event: None, warn=lambda text, _: self.warnings.append(text))
+        self.data = Distribution(self.spec, SimpleNamespace(send=lambda *_: None), tape)
+        assert self.join(0, first) is None
+
+    def join(self, learner_id, hello, **changes):
+        """Return the reason for rejecting a learner, or let it train on an example."""
+        hello = replace(hello, incarnation=repr((hello.data, changes)), **changes)
+        admission = check_learner(self.spec, self.data, learner_id, hello)
+        self.warnings += admission.warnings
+        if admission.rejection_reason is None:
+            self.spec.complete_from(hello)
+            if self.data.join(learner_id, replace(hello, data=admission.data), has_started=False):
+                self.data.state.datasets[self.dataset_of(learner_id)].trained.add([(0, 1)])
+        return admission.rejection_reason
+
+    def dataset_of(self, learner_id):
+        return self.data.state.readers[learner_id].dataset
+
+
+def machine(edit=lambda model: None, *, lora=(), words="abc", added="xy", template="a\nb", **options):
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    model = LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=2, **options))
+    with torch.no_grad():
+        edit(model)
+    parameters = ModelParameters(model if lora is None else get_peft_model(model, LoraConfig(**dict(lora))))
+    vocabulary = models.WordLevel({word: number for number, word in enumerate(words)}, "a")
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(vocabulary), chat_template=template)
+    tokenizer.add_tokens(list(added))
+    return replace(
+        HELLO,
+        shapes=tuple(parameters.shapes.items()),
+        constants_digest=parameters.constants_digest(),
+        frozen=frozen_of(parameters),
+        traits=traits_of(parameters, model_files(parameters, tokenizer)),
+    )
+
+
+@pytest.fixture(scope="module")
+def first():
+    return machine(id2label={0: "no", 1: "yes"})
+
+
+def fine_tune(model):
+    model.model.norm.weight.add_(2**-10)
+
+
+def quantize(model):
+    layer = model.model.layers[0].mlp.up_proj
+    layer.weight = torch.nn.Parameter((layer.weight * 1000).to(torch.int8), requires_grad=False)
+    model.config.quantization_config = {"quant_method": "bitsandbytes", "load_in_8bit": True}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"edit": torch.nn.Module.half},
+        {"edit": torch.nn.Module.bfloat16},
+        {"attn_implementation": "eager"},
+        {"template": "a\r\nb"},
+        {"lora": {"lora_alpha": 8.0, "target_modules": ["v_proj", "q_proj"]}},
+        {"id2label": {"1": "yes", "0": "no"}},
+    ],
+)
+def test_harmless_difference_is_accepted(first, options):
+    run = Run(first)
+    assert (run.join(1, machine(**options)), run.warnings) == (None, [])
+
+
+@pytest.mark.parametrize(
+    ("options", "clause"),
+    [
+        ({"template": "c"}, "the chat template's digest is"),
+        ({"added": "xyz"}, "the number of tokens is 6 instead of 5"),
+        ({"rope_parameters": {"rope_theta": 5e5}}, "the model's rope_theta is 500000 instead of 10000"),
+        ({"lora": {"lora_dropout": 0.1}}, "the adapter's lora_dropout is 0.1 instead of 0"),
+    ],
+)
+def test_doubtful_difference_is_reported(first, options, clause):
+    run = Run(first)
+    assert run.join(1, machine(**options)) is None
+    [warning] = run.warnings
+    assert clause in warning
+
+
+@pytest.mark.parametrize(
+    ("options", "clause"),
+    [
+        ({"id2label": {0: "yes", 1: "no"}}, "label 0 is 'yes' instead of 'no'"),
+        ({"edit": lambda model: setattr(model.config, "label2id", {"no": 1})}, "label 1 is 'no' instead of 'yes'"),
+        ({"words": "acb"}, "token 1 is 'c' instead of 'b'"),
+        ({"added": "yx"}, "token 3 is 'y' instead of 'x'"),
+        ({"lora": {"lora_alpha": 16}}, "the adapter's lora_alpha is 16 instead of 8"),
+        ({"lora": {"use_rslora": True}}, "the adapter's use_rslora is True instead of False"),
+        ({"lora": {"alpha_pattern": {"q_proj": 2}}}, "the adapter's alpha_pattern is q_proj: 2 instead of None"),
+        ({"edit": fine_tune}, "norm.weight' holds 1.00097656 (float32) instead of 1 (float32)"),
+        ({"edit": quantize}, "the quantization is bitsandbytes int8 instead of none"),
+    ],
+)
+def test_other_meaning_is_refused(first, options, clause):
+    assert clause in Run(first).join(1, machine(**options))
+
+
+def test_other_revision_is_accepted_if_the_run_stores_all_weights():
+    assert Run(machine(lora=None)).join(1, machine(fine_tune, lora=None)) is None
+
+
+def test_other_libraries_are_accepted_and_named_in_a_refusal(first, monkeypatch, caplog):
+    caplog.set_level(logging.INFO, "hf_diloco")
+    clause = f"datasets is 1.0 instead of {datasets.__version__}"
+    monkeypatch.setattr(datasets, "__version__", "1.0")
+    run = Run(first)
+    assert (run.join(1, machine()), run.warnings) == (None, [])
+    assert clause in caplog.text
+    assert clause in run.join(2, machine(words="cba"))
+
+
+@pytest.mark.parametrize(
+    ("name", "write"),
+    [
+        ("tokenizer.json", lambda words: json.dumps({"model": {"vocab": [[word, -1.0] for word in words]}})),
+        ("vocab.json", lambda words: json.dumps({word: number for number, word in enumerate(words)})),
+        ("vocab.txt", "\n".join),
+    ],
+)
+def test_swap_within_a_large_vocabulary_is_refused(name, write):
+    def hello(words):
+        return replace(HELLO, traits=tuple(tokenizer_traits({name: write(words).encode()})))
+
+    words = [f"w{number}" for number in range(3000)]
+    run = Run(hello(words))
+    words[1100], words[1101] = words[1101], words[1100]
+    assert "the digest of tokens 1024 to 1279 is" in run.join(1, hello(words))
+
+
+def test_run_of_an_earlier_release_keeps_its_learners_and_then_accepts_another_dtype(first):
+    run = Run(replace(first, frozen=None, traits=()))
+    half = machine(torch.nn.Module.half)
+    assert "only by that digest" in run.join(2, half)
+    assert run.join(0, first) is None
+    assert run.join(1, machine(lora={"lora_alpha": 16})) is None
+    assert run.join(2, half) is None
+
+
+def reader(collator=None, trl="1.20.0", **columns):
+    rows = [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
+    probe = probe_table(rows, collator)
+    data = DataSpec(probe.fingerprints.current, "random", len(rows), 4, num_epochs=1, sample=probe.sample)
+    return replace(HELLO, data=data, steps_from_epochs=True, traits=(Trait("library", "trl", trl),))
+
+
+@pytest.mark.parametrize(("mode", "kept"), [("keep_start", slice(4)), ("keep_end", slice(-4, None))])
+def test_releases_of_trl_share_their_examples(mode, kept):
+    collator = SimpleNamespace(max_length=4, truncation_mode=mode)
+    truncated = [tokens[kept] for tokens in TOKENS]
+    newer = reader(input_ids=truncated, labels=truncated)
+    older = reader(collator, input_ids=TOKENS, completion_mask=[[1] * len(tokens) for tokens in TOKENS])
+    for one, other in ((newer, older), (older, newer)):
+        run = Run(one)
+        assert (run.join(1, other), run.join(0, other), run.warnings, run.data.num_datasets) == (None, None, [], 1)
+        run.join(2, reader(collator, input_ids=TOKENS[::-1]))
+        assert "the column 'input_ids' differs" in run.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [CRLF_TEXTS, [text.replace(".", ",") for text in TEXTS], TEXTS[20:] + TEXTS[:20]],
+    ids=["line ends", "locale", "file order"],
+)
+def test_other_examples_are_reported_with_the_way_to_overrule_that(texts):
+    run, changed = Run(reader(text=TEXTS)), reader(text=texts, trl="1.5.1")
+    refusal = run.join(0, changed)
+    assert (run.join(1, changed), run.data.num_datasets) == (None, 2)
+    for message in (refusal, run.warnings[0]):
+        assert "the column 'text' differs, first seen at example 0" in message
+        assert message.endswith(f"HF_DILOCO_SAME_DATA=1. {LIBRARIES}")
+    assert run.join(1, changed, declares_same_data=True) is None
+    assert "HF_DILOCO_SAME_DATA has no effect on learner 1" in run.warnings[1]
+
+
+@pytest.mark.parametrize("has_sample", [True, False], ids=["sample", "fingerprint of an earlier release"])
+@pytest.mark.parametrize("learner_id", [0, 1])
+def test_declared_data_is_shared_if_its_length_fits(learner_id, has_sample):
+    original = reader(text=TEXTS)
+    run = Run(original if has_sample else replace(original, data=original.data._replace(sample=None)))
+    assert "instead of 40" in run.join(learner_id, reader(text=TEXTS[1:]), declares_same_data=True)
+    assert "SAME_DATA" not in run.join(0, reader(text=TEXTS[1:]))
+    assert run.join(learner_id, reader(text=CRLF_TEXTS), declares_same_data=True) is None
+    assert (run.dataset_of(learner_id), run.warnings) == (original.data.dataset, [])
+
+
+def test_declaration_never_guesses_between_sites():
+    run = Run(reader(text=TEXTS))
+    run.join(1, reader(text=TEXTS[::-1]))
+    own, changed = run.dataset_of(1), reader(text=CRLF_TEXTS[::-1])
+    assert "the run has 2 that would fit" in run.join(2, changed, declares_same_data=True)
+    assert (run.join(1, changed, declares_same_data=True), run.dataset_of(1)) == (None, own)
+
+
+def test_declaration_keeps_partitions_apart():
+    run = Run(replace(reader(text=TEXTS), num_shards=2))
+    assert run.join(1, reader(text=TEXTS[::-1]), num_shards=2, declares_same_data=True) is None
+    assert run.data.num_datasets == 2
+
+
+def test_run_by_steps_returns_to_its_position_after_a_declaration():
+    original, changed = (replace(reader(text=texts), steps_from_epochs=False) for texts in (TEXTS, CRLF_TEXTS))
+    run = Run(original)
+    run.join(0, changed)
+    assert "restart the learner with the variable HF_DILOCO_SAME_DATA=1" in run.warnings[0]
+    assert (run.join(0, changed, declares_same_data=True), run.dataset_of(0)) == (None, original.data.dataset)
+
+
+def test_streamed_files_may_have_any_order_and_declared_content():
+    def stream(names, content="rows"):
+        files = FileList("shards", ("".join(map(file_key, names)),), ((f"0:{file_key('a')}", content),))
+        return replace(HELLO, data=DataSpec(names + content, "stream", None, 4, shards=files))
+
+    run = Run(stream("abc"))
+    assert run.join(1, stream("cab")) is None
+    assert run.join(2, stream("abc", "other rows"), declares_same_data=True) is None
+    assert (run.data.num_datasets, run.warnings) == (1, [])
+    assert "no file of the same name and size" in run.join(3, stream("xyz"), declares_same_data=True)
+
+
+def test_declaration_must_be_a_boolean(monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_SAME_DATA", "please")
+    with pytest.raises(ConfigError, match="Set it to 1 or 0"):
+        declares_same_data()
