@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import Sequence
+from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +20,7 @@ from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, Scri
 from hf_diloco.core.factories import require_registered
 from hf_diloco.core.settings import config_to_dict
 from hf_diloco.errors import ConfigError
+from hf_diloco.integrations.shared.run_date import RUN_DATE
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
 from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment, training_command
 from hf_diloco.launcher.supervisor import new_run_dir
@@ -115,6 +118,7 @@ class _Learners:
         self._shared = {
             **shared_environment(launchers),
             REPLAY_OUTPUTS: str(directory.path / "outputs"),
+            RUN_DATE: os.environ.get(RUN_DATE) or recording.run_date or date.today().isoformat(),
             "HF_DILOCO_TOKEN_FILE": str(directory.token),
             "HF_DILOCO_NUM_SHARDS": str(recording.config.num_shards or len(launchers)),
         }

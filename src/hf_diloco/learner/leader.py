@@ -29,6 +29,7 @@ from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.base_offer import has_offer
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data.client import DataClient
+from hf_diloco.learner.description import declares_same_data, frozen_of, traits_of
 from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
@@ -123,6 +124,8 @@ class Leader(Rank):
             adapters=parameters.adapters,
             constants_digest=self._constants_digest,
             earlier_digest=self._parameters.earlier_digest,
+            frozen=frozen_of(parameters),
+            traits=traits_of(parameters, self._files),
             total_steps=total_steps,
             steps_from_epochs=steps_from_epochs,
             num_shards=num_shards,
@@ -131,6 +134,7 @@ class Leader(Rank):
             held=(),
             apply_lag_steps=self._ranks.lag_steps,
             data=data,
+            declares_same_data=declares_same_data(),
             bookmark=bookmark,
             resumed_at=resumed_at,
             run_key=resumed_from,

@@ -24,6 +24,7 @@ from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, Unsuppor
 from hf_diloco.model.adapters import adapter_file_names, adapter_parameter_names, head_names, inactive_adapter_names
 from hf_diloco.model.copies import CopiedTensor, Copies
 from hf_diloco.model.digests import hash_tensor
+from hf_diloco.model.frozen import describe_frozen
 from hf_diloco.model.gathering import Gathering
 from hf_diloco.model.parallelism import check_parallelism, repeats_batch, splits_sequences
 from hf_diloco.model.regions import Region
@@ -32,6 +33,7 @@ from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
 from hf_diloco.protocol.messages import DIGEST_PREFIX
+from hf_diloco.protocol.traits import FrozenTensor
 
 _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compile, activation checkpointing
 
@@ -82,6 +84,7 @@ class ModelParameters:
         derived = (inactive_adapter_names(self._model) or residual_names(self._model)) if self.adapter_names else []
         self._derived_names = set(map(_canonical, derived)) - set(self._head_names)
         self.earlier_digest = ""  # of releases that did not share those tensors, by constants_digest()
+        self.frozen_tensors: dict[str, FrozenTensor] = {}  # on rank 0, by constants_digest()
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
         self._buffers_at_start: dict[str, tuple[tuple[int, ...], bytes]] = {}  # shape and hash, by constants_digest()
@@ -307,6 +310,9 @@ class ModelParameters:
             if name in shared and not is_legacy:
                 self._shared_digests[name] = hashed.hex()
                 identity = repr(stored.shape).encode()
+                self.frozen_tensors[name] = FrozenTensor(name, stored.shape)
+            elif not is_legacy:
+                self.frozen_tensors[name] = describe_frozen(name, whole, stored.shape, hashed)
             digest.update(name.encode() + b"\0" + identity)
             earlier.update(name.encode() + b"\0" + (hashed if name in self._derived_names else identity))
         if self._derived_names and not is_legacy:

@@ -209,6 +209,7 @@ class ColumnSample(NamedTuple):
     projections: tuple[float, ...] = ()  # of its floats
     norm: float = 0.0  # of its floats
     spread: float = 0.0  # their norm after subtracting the mean example
+    truncated_digest: str = ""  # like `digest`, after the truncation that the collator applies, if it applies one
 
 
 class DataSample(NamedTuple):
@@ -240,6 +241,7 @@ class DataSpec(NamedTuple):
     sample: DataSample | None = None  # None for a stream of batches, in a plan, and in a run of an earlier release
     generation_size: int = 0  # positions of the batches that repeat the same prompts; see data/sources/generations.py
     can_regroup: bool = False  # the learner can make its generations from any prompts; in a plan, that it must
+    same_as: str = ""  # set by the syncer: the dataset of the run that the user has declared this one to be
 
     def in_units_of(self, run: DataSpec) -> DataSpec:
         """Count a learner's prompts with as many positions each as the run does."""

@@ -16,6 +16,7 @@ from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
+from hf_diloco.protocol.traits import FrozenTensor, Trait
 
 DIGEST_PREFIX = "xxh3:"  # of Hello.constants_digest; earlier releases sent a bare BLAKE2b digest
 EXACT_FORMAT = "exact"  # of a lagging learner's last download; see algorithm/grid.py
@@ -109,6 +110,8 @@ class Hello:
     adapters: tuple[str, ...] = ()  # These tensors belong to an adapter, such as LoRA.
     constants_digest: str  # This is a hash of the frozen parameters and persistent buffers.
     earlier_digest: str = ""  # An earlier release computed this hash instead, if it is not empty.
+    frozen: tuple[FrozenTensor, ...] | None = None  # These are compared if the hashes differ. `None` means unknown.
+    traits: tuple[Trait, ...] = ()  # These describe its libraries, tokenizer, labels and adapter.
     total_steps: int | None  # The script asks for this many steps. With `None`, it accepts the syncer's value.
     steps_from_epochs: bool = False  # `total_steps` is derived from epochs, so it may differ from the run's.
     num_shards: int | None  # The script passed this to `shard_dataset`, if it called that.
@@ -118,6 +121,7 @@ class Hello:
     applied_at: tuple[int, ...] = ()  # It applied each version at this inner step.
     apply_lag_steps: int = 0  # Its ranks need this many extra steps to share a global update before applying it.
     data: DataSpec | None = None  # The syncer should distribute this training set.
+    declares_same_data: bool = False  # Its user says that the run has this training set, whatever its fingerprint.
     bookmark: str = ""  # Its checkpoint holds this `DataLease.bookmark`.
     resumed_at: int = 0  # Its checkpoint was saved at this global step.
     run_key: str = ""  # This comes from the last `Welcome`, or before that from its checkpoint.

@@ -125,6 +125,7 @@ class Recording:
         self._spool = Spool()
         self._numbers = itertools.count()
         self._recipients: list[SpooledQueue[None]] = []  # per fragment: an item for each arrival of a version
+        self.run_date: str | None = None
         self._newest: dict[int, Version] = {}  # of each fragment that was merged
         handlers: dict[type[events.Event], Callable[[int, Any], None]] = {
             events.Start: self._on_start,
@@ -181,6 +182,7 @@ class Recording:
 
     def _on_start(self, number: int, event: events.Start) -> None:
         config = config_from_stored(event.config)
+        self.run_date = event.run_date
         if self.initial[0]:  # this syncer resumes the run
             self.configs[event.incarnation] = copy_settings(self.config, config, _CHANGEABLE)
         else:

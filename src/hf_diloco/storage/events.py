@@ -38,6 +38,7 @@ class Start(Event, kw_only=True, tag="start"):
     incarnation: int = 1  # counts the syncer processes of the run
     address: str = ""
     config: dict[str, Any] = field(default_factory=dict)
+    run_date: str | None = None  # the day on which the run began, for chat templates; None if that was before 0.8.0
 
 
 class Layout(Event, kw_only=True, tag="layout"):

@@ -116,6 +116,7 @@ class Status(Struct, kw_only=True):
     syncer_shards: Annotated[int, _help("Processes that the syncer is split into.")] = 1
     wire_format: str | None = None
     offers_rpc: bool | None = None
+    run_date: str | None = None  # the day on which the run began, which the learners' chat templates use
     unavailable_shards: list[int] = field(default_factory=list)  # disconnected or restoring; their fragments wait
     model_bytes: Annotated[int | None, _help("Size of the trainable parameters in fp32.")] = None
     learners_needed: Annotated[int | None, _help("Learners needed to start or merge, while waiting.")] = None

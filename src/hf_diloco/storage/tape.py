@@ -12,6 +12,7 @@ import time
 import zlib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +70,13 @@ class Tape:
             self._begin_file(max(self.size_bytes, least_bytes))
         elif parts_end:
             self._compressor.submit(tape_parts.compress_parts, self._path, self._closing)
+
+    @property
+    def run_date(self) -> str | None:
+        """The day on which the run began, which each ``start`` event takes from the one before it."""
+        if "start" not in self._opening:
+            return date.fromtimestamp(time.time()).isoformat()
+        return self._opening["start"].get("run_date")
 
     @property
     def _is_full(self) -> bool:

@@ -203,7 +203,8 @@ class RunCoordinator:
         account = self.ledger.account(learner_id)
         num_records = self.data.num_records(learner_id)
         decision = decide_on_checkpoint(hello, account, self.rounds, self.ancestry, self.state.merged, num_records)
-        hello = replace(hello, saved_work=decision.saved)
+        hello = replace(hello, saved_work=decision.saved, data=admission.data or hello.data)
+        self.run_spec.complete_from(hello)
         if decision.saved and decision.accounted:
             hello = replace(hello, incarnation=decision.saved.incarnation)
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
@@ -15,6 +16,7 @@ from torch import Tensor
 from hf_diloco.algorithm.recipe import check_custom_parts
 from hf_diloco.core.factories import require_registered
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
+from hf_diloco.data.leases.declaration import resolve_declaration
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
 from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
@@ -113,6 +115,7 @@ class Syncer:
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
+        self._run_date: str | None = None  # set by `run`
         self._status_at = 0.0
         self._load = ProcessLoad()
         self._exporter = ThreadPoolExecutor(1, "hf-diloco export")
@@ -132,6 +135,7 @@ class Syncer:
         saved = self._resumption.saved
         least_bytes = saved.facts.tape_bytes if saved is not None else 0
         self._tape = Tape(self._directory.tape, self._stopping, least_bytes=least_bytes)
+        self._run_date = self._tape.run_date
         self._shards = RemoteShards(self.config, self._links, self._directory, self._tape)
         self._pump = EventPump(self._links, self._shards, self._refresh_status)
         try:
@@ -144,6 +148,7 @@ class Syncer:
                     incarnation=self._resumption.incarnation,
                     address=self._links.address,
                     config=config_to_dict(self.config),
+                    run_date=self._run_date,
                 ),
                 durable=True,
             )
@@ -364,7 +369,7 @@ class Syncer:
 
     def _on_hello(self, learner_id: int, hello: ms.Hello) -> None:
         if self.phase is Phase.AWAITING_EXTENSION:
-            self._reopen(hello)
+            self._reopen(learner_id, hello)
         if self.phase is Phase.RESTORING:
             self._resume()
         if self.phase is Phase.AWAITING_FIRST_LEARNER:
@@ -436,10 +441,11 @@ class Syncer:
         self._run = run
         self.phase = Phase.RUNNING
 
-    def _reopen(self, hello: ms.Hello) -> None:
+    def _reopen(self, learner_id: int, hello: ms.Hello) -> None:
         """Reopen a finished run. Extend it if requested; otherwise only serve the final parameters."""
         saved = self._resumption.saved
         assert saved is not None
+        hello = replace(hello, data=resolve_declaration(saved.facts.data, learner_id, hello).spec)
         if run_spec := longer_spec(saved, hello, self.config):
             self._resumption.extend(run_spec, self._tape)
             logger.info("[syncer] Extended the run to %s.", run_spec.length)
@@ -484,7 +490,9 @@ class Syncer:
             final_status=self._final_status,
         )
         run = self._run if self.phase is Phase.RUNNING else None
-        return build_status(process, run, now).to_dict()
+        status = build_status(process, run, now)
+        status.run_date = self._run_date
+        return status.to_dict()
 
     def _write_status(self) -> None:
         try:

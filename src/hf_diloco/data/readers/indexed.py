@@ -76,7 +76,8 @@ class TableReader:
         # A bad example is blamed on the batch that contains it.
         with contextlib.suppress(Exception), without_tokenizer_threads():
             probe = probe_table(source.dataset)
-            self.checks.append((digest_of("rows", epoch), digest_of(probe.sample.size, probe.sample.rows)))
+            rows = digest_of(probe.sample.size, probe.sample.rows)
+            self.checks.append((digest_of("rows", epoch, source.form), rows))
             # Floats are compared only among the learners that rounded them alike at the start.
             self.checks.append((digest_of(source.spec.dataset, epoch), digest_of(probe.fingerprints.current)))
         if source.order is not None:

@@ -147,7 +147,7 @@ class StreamReader:
                 self._position += 1
                 count = self._position - span[0]
                 if count.bit_count() == 1 or count % _CHECK_EVERY == 0:
-                    self.checks.append((digest_of("example", epoch, count), example_digest(example)))
+                    self.checks.append((digest_of("example", epoch, count, self._source.form), example_digest(example)))
                 if self._position > position:
                     return [example]
                 if time.monotonic() >= report_at:

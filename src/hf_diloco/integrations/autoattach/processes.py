@@ -8,6 +8,7 @@ import os
 
 from hf_diloco.integrations.autoattach.nested_launchers import limit_nested_launchers
 from hf_diloco.integrations.autoattach.turns import take_turns_in_main_process_blocks
+from hf_diloco.integrations.shared.run_date import use_run_date
 from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.output import WARNING_PREFIX
@@ -27,10 +28,11 @@ def begin_rank(target: Target) -> None:
 
 @functools.cache
 def install_process_hooks() -> None:
-    """Install the hooks for exit reporting, warnings, nested launchers and ``main_process_first()``. Idempotent."""
+    """Install the hooks for exits, warnings, nested launchers, the date and ``main_process_first()``. Idempotent."""
     lifecycle.watch_exit()
     limit_nested_launchers()
     take_turns_in_main_process_blocks()
+    use_run_date()
     logging.getLogger("hf_diloco").addHandler(_WarningMarker(logging.WARNING))
 
 

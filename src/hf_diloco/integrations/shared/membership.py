@@ -29,6 +29,7 @@ from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.results import Result
+from hf_diloco.integrations.shared.run_date import stop_asking_for_date, use_run_date
 from hf_diloco.integrations.shared.schedules import ScheduleFollower
 from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.shared.tracker_runs import rename_started_run
@@ -53,6 +54,10 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
 _IN_SHUTDOWN = ("finish", "leave", "drain", "depart", "keep_global", "abandons_step", "abandons_evaluation")
+
+# A script that neither `launch` nor `join` has started prepares its data between this import and joining.
+if os.environ.get("HF_DILOCO_SYNCER"):
+    use_run_date()
 
 
 def check_token(plugin: DiLoCoPlugin) -> None:
@@ -142,6 +147,7 @@ class Membership:
         files = model_files(parameters, processing_class)
         self._randomness: LearnerRandomness  # after joining
         self.data = DataSession(source, plugin, self._ranks.size)
+        stop_asking_for_date()
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
             self.learner = Leader(

@@ -14,6 +14,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.declaration import declaration_hint
 from hf_diloco.data.leases.identity import find_dataset, first_difference, position_conflict
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.matching import changes, matched
@@ -28,6 +29,7 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.bad_data import BadData
+from hf_diloco.syncer.learners.differences import libraries_note
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +47,11 @@ class Distribution:
         self._ledger = DataLedger(run_spec.config)
         self._bad_data = BadData(run_spec, links, tape, directory)
         self._has_warned_of_early_pass = False
+
+    @property
+    def state(self) -> DataState:
+        """The current data assignments, which the caller must not change."""
+        return self._ledger.state
 
     def snapshot(self) -> DataState:
         """Return a copy of the data assignment state to store in a checkpoint."""
@@ -80,7 +87,7 @@ class Distribution:
         elif num_epochs is not None and (change := self._describe_change(learner_id, spec)):
             return (
                 f"{change} Its epochs cannot be resumed. Restore the data and seed any split or shuffle, or start a "
-                "new run. To add data to this run, use a new learner id."
+                f"new run. To add data to this run, use a new learner id.{self._restart_hint(learner_id, spec)}"
             )
         return None
 
@@ -117,9 +124,10 @@ class Distribution:
         bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
             if change := self._describe_change(learner_id, spec):
-                self._tape.warn(f"{change} The new one is read from its start.", [learner_id])
+                notes = self._restart_hint(learner_id, spec) + libraries_note(self._run_spec, hello)
+                self._tape.warn(f"{change} The new one is read from its start.{notes}", [learner_id])
             elif hello.num_shards is None:
-                self._warn_of_own_dataset(learner_id, spec)
+                self._warn_of_own_dataset(learner_id, spec, hello)
             bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
         else:
             spec = spec.in_units_of(self._ledger.state.datasets[spec.dataset].spec)
@@ -260,17 +268,20 @@ class Distribution:
                 learner_ids,
             )
 
-    def _warn_of_own_dataset(self, learner_id: int, spec: DataSpec) -> None:
+    def _warn_of_own_dataset(self, learner_id: int, spec: DataSpec, hello: ms.Hello) -> None:
         """Tell both terminals that a learner's dataset is new to a run whose other learners already have one."""
         state = self._ledger.state
         other_id = min(state.readers.keys() - {learner_id}, default=None)
         if other_id is None:
             return
-        difference = first_difference(spec, state.datasets[state.readers[other_id].dataset].spec)
+        other = state.datasets[state.readers[other_id].dataset]
+        difference = first_difference(spec, other.spec)
+        hint = declaration_hint(spec, other, "start all learners of the new run")
         text = (
             f"Learner {learner_id} has a different training set than learner {other_id}: {difference}. Each is read "
             "in full, so data that is in both is trained on twice per epoch. If they should be the same, start a new "
-            "run with the same files, seeds and num_proc on every machine."
+            f"run with the same files, seeds and num_proc on every machine.{hint}"
+            + libraries_note(self._run_spec, hello)
         )
         self._tape.warn(text, [learner_id])
         self._links.send([learner_id], ms.Notice(text=text))
@@ -367,6 +378,10 @@ class Distribution:
     def record_merge(self, merge: events.Round) -> None:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
         _record_merge(self._ledger, merge)
+
+    def _restart_hint(self, learner_id: int, spec: DataSpec) -> str:
+        before = self.state.datasets[self.state.readers[learner_id].dataset]
+        return declaration_hint(spec, before, "restart the learner")
 
     def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
         """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""

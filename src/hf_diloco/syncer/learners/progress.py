@@ -107,7 +107,7 @@ class SharedProgress:
                 f"--recipe-learners scales only Adam and Muon, so the optimizer of learner {learner_id} ({optimizer}) "
                 "keeps its settings. If the learners cannot divide the batch, adjust the rate with --lr-scale."
             )
-        for warning in warnings:
+        for warning in (*warnings, *admission.warnings):
             if (hello.incarnation, warning) not in self._warned:
                 self._warned.append((hello.incarnation, warning))
                 self._tape.warn(warning, [learner_id])

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.readers.files.stream_stages import Tally
 from hf_diloco.data.readers.read_errors import describe_error, is_environment_error, wait_to_retry
-from hf_diloco.data.sources.fingerprint import PrivateRandomness, digest_of, example_digest
+from hf_diloco.data.sources.fingerprint import PrivateRandomness, columns_of, digest_of, example_digest
 from hf_diloco.protocol.data_records import COMPONENT_SIZE, Lease, RowCount
 
 _CHUNK_SIZE = 16  # examples that are read together, because switching the random state is slow
@@ -133,7 +133,9 @@ class OpenFile:
             return
         self._offset += 1
         if offset == 0:
-            self._findings.checks.append((digest_of(self._seed, "first"), example_digest(value)))
+            # Releases of a library may store the same example in different columns.
+            key = digest_of(self._seed, "first", sorted(columns_of(value)))
+            self._findings.checks.append((key, example_digest(value)))
         if offset >= start:
             chunk.append((offset, value))
             self._num_retries, self._has_failed = 0, False
