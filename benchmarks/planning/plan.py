@@ -172,7 +172,7 @@ def estimate(needs: Needs, site: Site, num_steps: int) -> dict[str, float]:
     traffic = site.num_learners * needs.traffic(needs.num_merges(site, num_steps))
     early = needs.early_merges(site)[:num_steps]
     return {
-        "received": needs.join + traffic,
+        "received": needs.join + traffic * needs.uploads / needs.merges,
         "sent": traffic,
         "syncer memory": needs.memory,
         "learner memory": needs.learner_memory,

@@ -63,6 +63,7 @@ def test_plan_says_whether_a_second_machine_pays(hf_diloco):
     for row in ("time of this run", "syncer beside a learner", "if the others join late"):
         assert 1.5 < float(re.search(rf"{row} .* ([\d.]+) times as fast", out)[1]) < 2
     assert re.search("each lagging learner +4 GB", out)
+    assert re.search(r"writes per day +up to [\d,]+ GB", out)
     assert "--total-steps" not in out
     assert re.search("time of this run .* no faster", hf_diloco(*words, "--total-steps", 20)[1])
 

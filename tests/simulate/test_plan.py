@@ -60,7 +60,7 @@ def test_number_of_merges_matches_the_protocol(num_steps, settings):
 
 
 def test_coordinator_disk_estimate_includes_complete_checkpoints():
-    config = SyncerConfig(syncer_shards=4, keep_checkpoints=2, wire_format="int4", sync_every=1000)  # small journals
+    config = SyncerConfig(syncer_shards=4, keep_checkpoints=2, wire_format="int4", sync_every=30_000)  # small journals
     needs = Needs({"all": (10**9,)}, config, 2)
     own = 3e9
     final = 8e9
@@ -70,6 +70,29 @@ def test_coordinator_disk_estimate_includes_complete_checkpoints():
     assert needs.shard_disk(1) == pytest.approx(initial + 5 * own, rel=0.02)
     assert needs.disk(1, finishes=True) == pytest.approx(initial + 3 * own + final + export, rel=0.02)
     assert needs.disk(1) == pytest.approx(initial + 4 * own + 2 * complete + export, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("size", "num_learners", "settings", "download_format"),
+    [
+        (50_000_000 - 1, 2, {}, "bf16"),
+        (50_000_000, 2, {}, "int8"),
+        (50_000_000, 2, {"wire_format": "bf16"}, "bf16"),
+        (50_000_000, 1, {}, "bf16"),
+    ],
+)
+def test_large_model_is_downloaded_in_int8(size, num_learners, settings, download_format):
+    needs = Needs({"all": (size,)}, SyncerConfig(**settings), num_learners)
+    assert (needs.upload_format, needs.links.download_format) == ("bf16", download_format)
+
+
+@pytest.mark.parametrize(
+    ("settings", "step_seconds", "checkpoint_seconds"),
+    [({}, 1, 567), ({}, 60, 1800), ({"eval_every": 100}, 1, 100), ({"mirror": "copy"}, 60, 600)],
+)
+def test_write_rate_counts_every_kind_of_checkpoint(settings, step_seconds, checkpoint_seconds):
+    rates = Needs({"all": (10**9,)}, SyncerConfig(**settings), 2).disk_bytes_per_second(step_seconds)
+    assert rates == pytest.approx((1.016e9 / 24 / step_seconds, 12e9 / checkpoint_seconds), rel=0.01)
 
 
 def test_stopped_run_needs_extra_disk_space():

@@ -30,6 +30,20 @@ def test_default_interval_follows_the_cost(tmp_path, monkeypatch, settings, writ
     assert saver.checkpoint_pause_seconds(resumed, write_seconds) == pause_seconds
 
 
+@pytest.mark.parametrize(("num_parameters", "pause_seconds"), [(5e6, 60), (1e8, 1200), (8e9, 1800)])
+def test_default_interval_grows_with_the_model_unless_the_journal_fails(
+    make_run, monkeypatch, num_parameters, pause_seconds
+):
+    monkeypatch.setattr(saver, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    run = make_run()
+    run.state.num_owned_parameters = int(num_parameters)
+    run.save()
+    run.saver.record_unjournaled_merge()
+    assert (run.saver.is_due(59), run.saver.is_due(60)) == (False, True)
+    run.save()
+    assert (run.saver.is_due(pause_seconds - 1), run.saver.is_due(pause_seconds)) == (False, True)
+
+
 @pytest.mark.parametrize("settings", [{}, {"keep_checkpoints": 1, "rollback_window_seconds": 0}])
 def test_disk_check_asks_for_the_checkpoints_that_are_kept(tmp_path, monkeypatch, settings):
     monkeypatch.setattr("os.fsync", lambda _: None)

@@ -65,6 +65,17 @@ def test_truncated_journal_loses_only_last_entries(make_run: MakeRun, kept: int,
     assert max(version.outer_step for version in state.versions) == merged
 
 
+def test_entry_with_an_invalid_scale_is_lost_like_any_damaged_one(make_run: MakeRun) -> None:
+    run = make_run(wire_format="int8")
+    run.save()
+    run.merge(8)
+    (path,) = run.directory.journal.iterdir()
+    path.write_bytes(path.read_bytes()[:-130] + b"\xff" * 130)
+    state, merged, lost = run.successor()
+    assert (merged, lost) == (7, 1)
+    assert torch.equal(torch.cat(state.values), torch.cat(state.published))
+
+
 def test_backup_of_active_run_can_be_recovered(make_run: MakeRun, tmp_path: Path) -> None:
     """The run continues while its files are copied, so each file is from a different point in time."""
     run = make_run()
@@ -128,11 +139,17 @@ def test_small_journal_triggers_no_checkpoint(make_run: MakeRun) -> None:
     assert not run.saver.is_due(0.0)
 
 
-def test_large_journal_triggers_a_checkpoint(make_run: MakeRun, monkeypatch) -> None:
-    monkeypatch.setattr("hf_diloco.storage.saver._MIN_JOURNAL_BYTES", 0)
-    run = make_run(checkpoint_every_seconds=1000.0)
+@pytest.mark.parametrize(
+    ("settings", "free_per_parameter", "num_intervals"),
+    [({}, 56, 12), ({}, 55, 4), ({"checkpoint_every_seconds": 1000.0}, 56, 4)],
+)
+def test_large_journal_triggers_a_checkpoint(make_run, monkeypatch, settings, free_per_parameter, num_intervals):
+    free_bytes = free_per_parameter * NUM_FRAGMENTS * FRAGMENT_PARAMETERS
+    monkeypatch.setattr("hf_diloco.storage.saver.free_bytes", lambda _: free_bytes)
+    monkeypatch.setattr("hf_diloco.storage.checkpoint_schedule._MIN_JOURNAL_BYTES", 0)
+    run = make_run(**settings)
     run.save()
-    run.merge(4 * NUM_FRAGMENTS)
+    run.merge(num_intervals * NUM_FRAGMENTS)
     assert not run.saver.is_due(0.0)
     run.merge(1)
     assert run.saver.is_due(0.0)

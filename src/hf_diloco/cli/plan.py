@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _LONG_SYNC_EVERY = 160  # about the longest interval that a run chooses in benchmarks/network/worth.py
 _COMPARABLE_GOODPUT = 0.95
+_DAY_SECONDS = 24 * 3600
 _EXAMPLE_NUM_STEPS = 10_000
 _MAX_JOB_STEPS = 10**12
 _MAX_ROUND_TRIP_MS = 10_000
@@ -181,7 +182,10 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
             factor = needs.traffic(statistics.fmean(early)) / needs.per_step
             yield f"  first {len(early):,} steps", f"up to {_figures(rate * factor)} Mbit/s on average"
     total = needs.traffic(needs.num_merges(site, num_steps))
-    yield f"traffic of {num_steps:,} steps", f"up to {_size(total)} per learner each way"
+    traffic = f"up to {_size(total)} per learner each way"
+    if needs.uploads != needs.merges:
+        traffic = f"up to {_size(total)} down and {_size(total * needs.uploads / needs.merges)} up per learner"
+    yield f"traffic of {num_steps:,} steps", traffic
     yield "  merge interval", f"{_figures(needs.mean_interval(site, num_steps))} steps on average"
     yield "joining", f"up to {_size(needs.late_join)} for a late or restarted learner"
     yield "  download time", f"about {_figures(needs.join_seconds(site))} s at this bandwidth"
@@ -208,10 +212,14 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
     yield "  free space to start", _size(needs.required_disk(0)) + others
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
     yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
+    yield "  writes per day", f"up to {_size(_DAY_SECONDS * (journal + checkpoints))} in steady state"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
     if needs.held_copy:
-        yield "each lagging learner", f"{_size(needs.held_copy)} more on the disk of {syncer}"
-        yield "  for all of them", f"{_size(needs.lagging_memory)} more in its memory"
+        place = "in spare memory, or else on disk" if needs.holds_copies_in_memory else "on disk"
+        yield "each lagging learner", f"{_size(needs.held_copy)} more {place}"
+        num_intervals = _DAY_SECONDS / site.step_seconds / needs.sync_every
+        yield "  on disk", f"up to {_size(num_intervals * needs.held_copy)} more writes per day"
+        yield "  for all of them", f"{_size(needs.lagging_memory)} more in the memory of {syncer}"
     yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s, with a base upload"
     yield "  from a bf16 checkpoint", f"after at least {_figures(needs.seconds_to_first_merge(site, is_bf16=True))} s"
     yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"

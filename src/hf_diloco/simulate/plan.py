@@ -18,6 +18,7 @@ from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implie
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.link_policy import (
@@ -32,8 +33,8 @@ from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.simulate.cluster import ELASTIC, Cluster
 from hf_diloco.simulate.cluster_run import measure
 from hf_diloco.simulate.merge_cost import SyncerCpu
+from hf_diloco.storage.checkpoint_schedule import allows_long_journal, checkpoint_pause_seconds, max_journal_bytes
 from hf_diloco.storage.run_spec import layout_of
-from hf_diloco.storage.saver import max_journal_bytes
 from hf_diloco.storage.tape_parts import PART_BYTES
 from hf_diloco.syncer.shards.capacity import (
     checkpoint_bytes_per_parameter,
@@ -168,7 +169,8 @@ class Needs:
         self.shard_fraction = num_owned / self._num_fragments  # of the largest shard
 
         link = self.link_steps(site) if site else LinkSteps()
-        self.links = plan_links(self.resolved_config, dict.fromkeys(range(num_learners), link))
+        links = dict.fromkeys(range(num_learners), link)
+        self.links = plan_links(self.resolved_config, links, num_parameters=self.layout.num_parameters)
         self._min_interval = self.links.min_interval if config.is_automatic("sync_every") else 0.0
         self.sync_every = max(config.sync_every, math.ceil(self._min_interval))
         self.upload_format = self.links.uploads[0].wire_format
@@ -180,6 +182,7 @@ class Needs:
         self.late_join = sum(encoded_size(size, late_format) for size in sizes)
         # On the largest shard's disk, for the initial parameters, and again for each learner that lags.
         self.held_copy = self.shard_fraction * self.join if allows_lagging(config) else 0.0
+        self.holds_copies_in_memory = spares_disk(self.layout.num_parameters)
         self.lagging_memory = _NUM_LAGGING_BUFFERS * self.join // len(sizes)
 
         members = Members(self.resolved_config)
@@ -284,9 +287,10 @@ class Needs:
         size = self.layout.num_parameters / self._num_fragments
         journal = self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE / cpu.cores
         per_update = size * cost.update + _PROTOCOL_SECONDS_PER_UPDATE
+        transferred = self.num_learners * (self.uploads + self.merges) / self._num_fragments
         return CpuSeconds(
             merging=self.num_learners * per_update + size * cost.step + journal,
-            transfer=self.traffic(2 * self.num_learners) * _TRANSFER_SECONDS_PER_BYTE / cpu.cores,
+            transfer=transferred * _TRANSFER_SECONDS_PER_BYTE / cpu.cores,
             learner=size * cost.learner,
         )
 
@@ -414,16 +418,29 @@ class Needs:
         The checkpoint rate is an upper bound, because it ignores the time that it takes to write a checkpoint.
         """
         scale = self.shard_fraction / step_seconds
-        return scale * self.per_step, scale * self.checkpoint / self._steps_per_checkpoint(step_seconds)
+        return scale * self.per_step, scale * self.checkpoint * self._checkpoints_per_step(step_seconds)
+
+    def _checkpoints_per_step(self, step_seconds: float) -> float:
+        """Return the rate of the regular checkpoints, plus those for ``save_every``, evaluations and the mirror."""
+        config = self.config
+        mirror_steps = config.mirror_every_seconds / step_seconds if config.mirror else None
+        intervals = [steps for steps in (config.save_every, config.eval_every, mirror_steps) if steps]
+        regular = self._steps_per_checkpoint(step_seconds)
+        # Any checkpoint postpones the next regular one.
+        if regular < min(intervals, default=math.inf):
+            intervals.append(regular)
+        return sum(1 / steps for steps in intervals)
 
     @property
     def _max_journal_bytes(self) -> float:
         """The size of all shards' journals when the coordinator's starts a checkpoint."""
-        return max_journal_bytes(self.shard_fraction * self.layout.num_parameters) / self.shard_fraction
+        num_owned = self.shard_fraction * self.layout.num_parameters
+        return max_journal_bytes(num_owned, is_long=allows_long_journal(self.config)) / self.shard_fraction
 
     def _steps_per_checkpoint(self, step_seconds: float) -> float:
+        seconds = checkpoint_pause_seconds(self.config, 0.0, self.shard_fraction * self.layout.num_parameters)
         until_journal_is_full = self._max_journal_bytes / self.per_step
-        return min(self.config.checkpoint_every_seconds / step_seconds, until_journal_is_full)
+        return min(seconds / step_seconds, until_journal_is_full)
 
     def initial_upload_seconds(self, site: Site, *, is_bf16: bool) -> float:
         """Return the time in which one learner uploads a base model that the syncer cannot get by itself."""

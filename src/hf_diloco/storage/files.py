@@ -63,3 +63,11 @@ def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
+
+
+def free_bytes(directory: Path) -> int:
+    """Return the free space on the disk of a directory, or 0 if it cannot be measured."""
+    try:
+        return shutil.disk_usage(directory).free
+    except OSError:
+        return 0

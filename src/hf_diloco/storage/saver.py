@@ -11,9 +11,16 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import prune_checkpoints
+from hf_diloco.storage.checkpoint_schedule import (
+    PAUSE_PER_WRITE,
+    allows_long_journal,
+    checkpoint_pause_seconds,
+    free_bytes_for_long_journal,
+    max_journal_bytes,
+)
+from hf_diloco.storage.files import free_bytes
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
@@ -35,23 +42,8 @@ logger = logging.getLogger(__name__)
 _WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
-_PAUSE_PER_WRITE = 9  # by default, so that checkpoints take a tenth of the time
-JOURNAL_BYTES_A_PARAMETER = 8  # the size of two fp32 copies
-_MIN_JOURNAL_BYTES = 64 << 20  # less replays in a moment, so a checkpoint would cost more than it saves
 
 Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
-
-
-def max_journal_bytes(num_parameters: float) -> float:
-    """Return the size of a journal above which a checkpoint is due."""
-    return max(JOURNAL_BYTES_A_PARAMETER * num_parameters, _MIN_JOURNAL_BYTES)
-
-
-def checkpoint_pause_seconds(config: SyncerConfig, write_seconds: float) -> float:
-    """Return the time from the end of a checkpoint that took ``write_seconds`` to the start of the next one."""
-    if config.is_automatic("checkpoint_every_seconds"):
-        return max(config.checkpoint_every_seconds, _PAUSE_PER_WRITE * write_seconds)
-    return config.checkpoint_every_seconds
 
 
 class Saver:
@@ -79,6 +71,9 @@ class Saver:
         self.next_evaluated_at = 0.0  # frequent evaluations must not keep the disk busy
         self._is_evaluated = False  # the last checkpoint that was started
         self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
+        self._earliest_due_at = self.due_at
+        self._has_unjournaled_merge = False
+        self._max_journal_bytes = self._choose_max_journal_bytes()
 
     @property
     def is_writing(self) -> bool:
@@ -94,9 +89,19 @@ class Saver:
         """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size."""
         return (
             now >= self.due_at
+            or (self._has_unjournaled_merge and now >= self._earliest_due_at)
             or self._has_passed_save_every()
-            or self._journal.size_bytes > max_journal_bytes(self._state.num_owned_parameters)
+            or self._journal.size_bytes > self._max_journal_bytes
         )
+
+    def record_unjournaled_merge(self) -> None:
+        """Record that a shard could not write its journal, so that only the next checkpoint makes a merge durable."""
+        self._has_unjournaled_merge = True
+
+    def _choose_max_journal_bytes(self) -> float:
+        num_parameters = self._state.num_owned_parameters
+        has_room = free_bytes(self._directory.path) >= free_bytes_for_long_journal(num_parameters)
+        return max_journal_bytes(num_parameters, is_long=has_room and allows_long_journal(self._run_spec.config))
 
     def _has_passed_save_every(self) -> bool:
         every = self._run_spec.config.save_every
@@ -113,6 +118,7 @@ class Saver:
         self._last_step = facts.outer_step
         self._began_at = time.monotonic()
         self._is_evaluated = is_evaluated
+        self._has_unjournaled_merge = False
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
             target=self._work, args=(facts, remote, is_hourly, is_evaluated), name="hf-diloco checkpoint", daemon=True
@@ -136,11 +142,13 @@ class Saver:
         config, now = self._run_spec.config, time.monotonic()
         write_seconds = now - self._began_at
         if self._is_evaluated:
-            self.next_evaluated_at = now + _PAUSE_PER_WRITE * write_seconds
+            self.next_evaluated_at = now + PAUSE_PER_WRITE * write_seconds
+        self._max_journal_bytes = self._choose_max_journal_bytes()
+        self._earliest_due_at = now + checkpoint_pause_seconds(config, write_seconds)
         if isinstance(result, Exception):
-            self.due_at = now + min(max(_RETRY_SECONDS, write_seconds), checkpoint_pause_seconds(config, write_seconds))
+            self.due_at = min(now + max(_RETRY_SECONDS, write_seconds), self._earliest_due_at)
             raise result
-        self.due_at = now + checkpoint_pause_seconds(config, write_seconds)
+        self.due_at = now + checkpoint_pause_seconds(config, write_seconds, self._state.num_owned_parameters)
         self._earlier = result
         return result
 

@@ -25,6 +25,7 @@ from hf_diloco.core.factories import is_factory_name
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
+from hf_diloco.errors import MessageError
 from hf_diloco.kernels import arithmetic_for
 from hf_diloco.protocol.messages import (
     EXACT_FORMAT,
@@ -38,6 +39,7 @@ from hf_diloco.protocol.messages import (
     Version,
 )
 from hf_diloco.protocol.shard_messages import FragmentInfo
+from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
 from hf_diloco.storage.global_model.copies import INITIAL, HeldCopies
 from hf_diloco.storage.global_model.differences import RecentDifferences
@@ -93,7 +95,7 @@ class GlobalState:
         store_remote: Callable[[int, Tensor], None] | None = None,
         directory: Path | None = None,
     ) -> None:
-        self.copies = HeldCopies(directory)
+        self.copies = HeldCopies(directory, prefers_memory=spares_disk(layout.num_parameters))
         self.layout = layout
         self.owned = range(layout.num_fragments) if owned is None else owned
         self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
@@ -398,18 +400,24 @@ class GlobalState:
     ) -> bool:
         """Apply a parameter difference from the journal to a fragment, without updating the outer momentum.
 
-        Returns ``False`` and leaves the fragment unchanged if the digest of the result does not match ``expected``.
+        The rounding error that was carried over is dropped. Returns ``False`` and leaves the published parameters
+        unchanged if the difference is damaged, so that the digest of the result does not match ``expected``.
         """
-        published = self.published[fragment_index]
+        published, value = self.published[fragment_index], self.values[fragment_index]
         for wire_format in WIRE_FORMATS:  # the journal does not store it
-            if encoded_size(len(published), wire_format) == len(difference):
-                value = decode(difference, wire_format, published.shape).add_(published)
-                if digest(value) == expected:
-                    self.set_initial(fragment_index, value)
-                    self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
-                    self.versions[fragment_index] = version
-                    self.merged[fragment_index].update(updates)
-                    return True
+            if encoded_size(len(published), wire_format) != len(difference):
+                continue
+            encoded = Encoded(difference, wire_format, len(published))
+            try:
+                found = self.arithmetic.advance(published, encoded, None, value, None)
+            except MessageError:
+                continue
+            if found == expected:
+                published.copy_(value)
+                self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
+                self.note_merge(fragment_index, FragmentInfo(version, expected, dict(updates)))
+                return True
+        value.copy_(published)
         return False
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:

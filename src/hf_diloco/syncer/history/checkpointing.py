@@ -79,6 +79,11 @@ class Checkpointer:
         if is_for_mirror or is_evaluated or self._saver.is_due(now):
             self.begin(is_for_mirror=is_for_mirror, is_evaluated=is_evaluated)
 
+    def record_merge(self, merge: events.Round) -> None:
+        """Bring the next checkpoint forward if a merge is in no journal."""
+        if merge.journal is None:
+            self._saver.record_unjournaled_merge()
+
     def poll(self) -> bool:
         """Return whether a background checkpoint has completed. Raise ``DiLoCoError`` if it has failed."""
         if (path := self._saver.result()) is not None:
