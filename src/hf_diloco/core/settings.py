@@ -177,7 +177,7 @@ class SyncerConfig:
     wire_format: str = _setting(
         _DefaultText("bf16"),
         "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2. The default is bf16, but "
-        "slow links switch to smaller formats.",
+        "large models are downloaded in int8, and slow links switch to smaller formats.",
     )
     total_steps: int | None = _setting(
         None, "Global step at which the run ends. Default: taken from the first learner's script."
@@ -204,8 +204,9 @@ class SyncerConfig:
     )
     checkpoint_every_seconds: float = _setting(
         DefaultNumber(60),
-        "Interval between the syncer's background checkpoints. The default is 60, or as long as needed so that "
-        "these checkpoints take at most a tenth of the time. Merges in between are kept in the journal.",
+        "Interval between the syncer's background checkpoints. The default grows with the model from 60 to 1800, and "
+        "keeps checkpoints below a tenth of the time. Merges in between are kept in the journal, and a full journal "
+        "also starts a checkpoint. Setting any value makes that journal shorter, for a faster recovery.",
     )
     keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
     save_every: int | None = _setting(

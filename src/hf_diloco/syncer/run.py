@@ -475,6 +475,7 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
+            self.checkpointer.record_merge(merge)
             if merge.participants:
                 self.health.record_merge(merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited)
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))

@@ -188,6 +188,8 @@ class Syncer:
                 HeldCopies(self._directory.path).clear()
             # A stop after the final checkpoint also exits with 0, so no later syncer would upload the model.
             self._finish_mirror(has_ended=has_ended or self._has_final_model())
+            if self.phase is Phase.RUNNING and not has_ended:
+                self._run.state.copies.flush()
         finally:
             self._exporter.shutdown()
             if self.phase is Phase.RUNNING:

@@ -194,7 +194,8 @@ class ShardService:
                 raise ConfigError(command.reason)
             case sm.Dismiss():
                 logger.info("[shard %d] The run has finished.", self._index)
-                HeldCopies(self._storage.directory.path).clear()
+                copies = self._loaded.owner.state.copies if self._loaded else HeldCopies(self._storage.directory.path)
+                copies.clear()
                 self.stop()
             case sm.Admit():
                 self._run_id = command.run_id
@@ -302,6 +303,7 @@ class ShardService:
             if loaded.saving is not None:
                 wait([loaded.saving])
             loaded.owner.state.release_optimizer()
+            loaded.owner.state.copies.flush()
 
     def _on_learner_event(self, event: LinkEvent) -> None:
         learner_id = event.learner_id
