@@ -170,6 +170,8 @@ class Syncer:
             self._write_status()
             if self.has_model:
                 self._export()
+            if self._has_final_model():
+                self.mirror.request_model_upload()
             self._serve(self._is_over)  # the learners download the final parameters
             if self.has_model:
                 self._await_final_evaluation()

@@ -46,6 +46,7 @@ class Mirror:
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None  # of the last job
         self._has_given_up = False  # on the last upload, whose thread may still be running
+        self._is_model_due = False
         self._due_at = 0.0 if config.mirror else math.inf
         self._quiet_until: dict[str, float] = {}  # by the subject of a warning
         self._started_at = time.time()
@@ -77,6 +78,10 @@ class Mirror:
             self._start(partial(self._uploader.upload, *copy, is_finished=is_finished), is_upload=True)
         else:
             self._error = DiLoCoError("A syncer shard's fragments are missing.")
+
+    def request_model_upload(self) -> None:
+        """Have :meth:`poll` upload the final checkpoint and the exported model, after any upload in progress."""
+        self._is_model_due = True
 
     def _start(self, job: Callable[[], object], *, is_upload: bool) -> None:
         def work() -> None:
@@ -115,6 +120,10 @@ class Mirror:
             risk = "" if has_copy else ", and none has succeeded yet"
             text = f"The upload to the mirror failed{risk}. Training continues, and it is retried. {error}"
             self._warn(tape, text, subject="failed")
+        if self._is_model_due and self._thread is None:
+            self._is_model_due = False
+            *_, final = checkpoints_by_step(self._directory.checkpoints).values()
+            self.upload(final, is_finished=True)
 
     def _check_progress(self, num_requests: int) -> None:
         if num_requests != self._num_requests:
