@@ -71,6 +71,7 @@ class CatchUp(NamedTuple):
     wire_format: str  # With `EXACT_FORMAT`, the learner receives the exact value.
     is_rounded: bool = False  # Its copy only approximates `Publication.base`.
     digest: str = ""  # A learner without a version has reported this digest of its model.
+    max_coarse_steps: int = 0  # A difference over more steps is sent in at least int8.
 
 
 class KeptCopies(NamedTuple):
@@ -78,6 +79,7 @@ class KeptCopies(NamedTuple):
 
     new: tuple[int, ...] = ()  # These hold the version that the merge replaces.
     old: tuple[int, ...] = ()  # These hold a copy that was stored earlier.
+    expects_checkpoints: bool = False  # A learner may yet return with the parameters that it saved at a stop.
 
 
 class Stamp(NamedTuple):
@@ -581,6 +583,7 @@ class Publication(Stamped):
     keeps_local: bool | None = None  # A replay sets this to make the learner repeat the recorded `Applied.keeps_local`.
     catch_up: CatchUp | None = None  # This is set if the payload is made for one learner.
     rounding: Rounding | None = None  # This is set if the payload only approximates the version.
+    is_kept: bool = False  # The run is being stopped, so the shard stores the result for the learner's return.
 
     @property
     def is_difference(self) -> bool:

@@ -89,6 +89,7 @@ class LearnerProcess:
     data: SpooledQueue[tuple[Allotment, ...]]  # by record number
     schedules: SpooledQueue[tuple[Schedule, int]]  # each with the step at which it took effect
     last_arrivals: dict[int, Arrival] = field(default_factory=dict)  # by fragment
+    loaded_digests: dict[int, str] = field(default_factory=dict)  # by fragment; see `events.Loaded`
     resets: deque[int] = field(default_factory=deque)  # the steps at which it reloaded the global parameters
     begins_at: int | None = None  # global step at which it started training
     has_final_parameters: bool = False  # it received the final parameters
@@ -118,6 +119,7 @@ class Recording:
         self.timelines: list[SpooledQueue[Merge | Restart]] = []  # per fragment
         self.num_merges = 0
         self.lagging: set[int] = set()  # the learners that held an approximation at some time
+        self.loaded_digests: set[str] = set()  # of all processes, unless they loaded the initial parameters
         self.restarts: list[Restart] = []
         self.ends = "the tape ends"  # why the recording stops
         self.is_complete = False  # it reaches the end of the run
@@ -138,6 +140,7 @@ class Recording:
             events.Data: self._on_data,
             events.Begin: self._on_begin,
             events.Applied: self._on_applied,
+            events.Loaded: self._on_loaded,
             events.Reset: self._on_reset,
             events.Scheduled: self._on_scheduled,
             events.Round: self._on_round,
@@ -262,6 +265,12 @@ class Recording:
     def _on_applied(self, number: int, event: events.Applied) -> None:
         arrival = Arrival(event.version, event.at_step, keeps_local=event.keeps_local, rounding=event.rounding)
         self._arrive(event.learner_id, event.fragment_index, arrival)
+
+    def _on_loaded(self, number: int, event: events.Loaded) -> None:
+        _, initial_digests = self.initial
+        if not self.is_simulated and event.digest != initial_digests[event.fragment_index]:
+            self.processes[event.learner_id][-1].loaded_digests[event.fragment_index] = event.digest
+            self.loaded_digests.add(event.digest)
 
     def _on_reset(self, number: int, event: events.Reset) -> None:
         self.processes[event.learner_id][-1].resets.append(event.at_step)

@@ -156,6 +156,14 @@ class Applied(Event, kw_only=True, tag="applied"):
         )
 
 
+class Loaded(Event, kw_only=True, tag="loaded"):
+    """Records which parameters a new learner process on a slow link has loaded. Its first download may add to them."""
+
+    learner_id: int
+    fragment_index: int
+    digest: str
+
+
 class DataJoin(Event, kw_only=True, tag="data_join"):
     """Records that a learner joined with data distribution enabled."""
 

@@ -521,6 +521,11 @@ class RunCoordinator:
             self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))
         if isinstance(message, ms.Publication):
             message = replace(message, num_participants=len(self.ledger.last_participants))
+            if message.catch_up is not None and message.base is None and message.catch_up.digest:
+                learner_id, digest = message.catch_up.learner_id, message.catch_up.digest
+                self._tape.record(
+                    events.Loaded(learner_id=learner_id, fragment_index=message.fragment_index, digest=digest)
+                )
             if message.fragment_index in self.state.remote:
                 self._shards.publish(action.learner_ids, replace(message, stamp=ms.Stamp(time.monotonic(), 0)))
                 return
