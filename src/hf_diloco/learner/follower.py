@@ -82,7 +82,7 @@ class Follower(Rank):
     def drain(self, reason: str, seconds: float) -> bool:
         """Execute the operations planned by rank 0 while it waits for merges. Return whether they are complete."""
         self._follow()
-        return self._ranks.start_vote([False])()[0]
+        return self._end_drain()
 
     @renamed_arguments(for_good="permanently")
     def leave(

@@ -543,7 +543,14 @@ class Leader(Rank):
         self._flush()
         self._drain = Drain(self.learner_id, self._exchange, reason, preempted=True)
         self._until(self._drain.waiter(seconds, self._interrupted))
-        return self._ranks.start_vote([self._drain.is_complete and self._exchange.progress.link.stay is None])()[0]
+        progress = self._exchange.progress
+        # With all steps merged, the model differs from the global parameters only by rounding errors, which a resume
+        # discards. Without them, the syncer recognizes the checkpoint, and need not send the whole model again.
+        is_merged = progress.has_trained and not progress.unmerged_steps()
+        return self._end_drain(
+            may_depart=self._drain.is_complete and progress.link.stay is None,
+            loads_global=self.is_suspended and is_merged and self._ranks.is_idle,
+        )
 
     @renamed_arguments(for_good="permanently")
     def leave(

@@ -204,6 +204,13 @@ class Rank(ABC):
         self._write(self._value, self._parameters.reset_)
         self._checksums = {name: checksum(tensor) for name, tensor in self._parameters.trainable.items()}
 
+    def _end_drain(self, *, may_depart: bool = False, loads_global: bool = False) -> bool:
+        """Carry out the decisions of rank 0 after the last merges of a preemption, and return ``may_depart``."""
+        may_depart, loads_global = self._ranks.start_vote([may_depart, loads_global])()
+        if loads_global:
+            self._write(self._value, self._parameters.write_)
+        return may_depart
+
     def put_back(self) -> list[str]:
         """Revert any weight changes made since :meth:`restore`, and return the names of the changed local tensors."""
         trainable = self._parameters.trainable.items()
