@@ -18,6 +18,7 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
+from hf_diloco.algorithm.grid import round_to_grid_
 from hf_diloco.algorithm.weighting import token_weight, update_weight
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.core.settings import SyncerConfig
@@ -28,6 +29,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import Version
 from hf_diloco.simulate.recording import Arrival, Cut, LearnerProcess, Merge, Recording, Restart
 from hf_diloco.storage.global_model.initialization import InitialModel
+from hf_diloco.storage.global_model.starting_points import as_loaded
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.run_spec import RunSpec, layout_of
 from hf_diloco.syncer.learners.admission import rejection_reason
@@ -100,6 +102,8 @@ class Replay:
         self._num_pending: dict[tuple[int, Version], int] = {}  # learners that have yet to apply each of `_values`
         self._has_new_values = False
         self._initial: dict[int, Tensor] = {}  # by fragment
+        self._restarted_from: dict[int, list[Tensor]] = {}  # by fragment
+        self._loaded: dict[str, Tensor] = {}  # by digest, the values that learners load from their checkpoints
         self._values: dict[tuple[int, Version], tuple[Tensor, str]] = {}
 
     @cached_property
@@ -238,6 +242,7 @@ class Replay:
             self._complete(learner, index)
             if learner.learner_id in self._recording.lagging:
                 learner.anchors[index], _ = self._received_value(learner, index, arrival)
+                self._retain_if_loaded(learner.anchors[index])
             learner.held[index] = arrival.version
             merged = learner.merged.get(index, [])
             while len(merged) > 1 and merged[1][0] <= arrival.version:
@@ -289,10 +294,21 @@ class Replay:
     def _round_final(self, merge: Merge) -> None:
         index = merge.fragment_index
         is_unchanged = merge.digest == self.state.digests[index]  # the syncer had lost the initial parameters
-        self.state.round_final(index, merge.version, None if is_unchanged else self._initial[index])
+        self.state.round_final(index, merge.version, None if is_unchanged else self._reference_of(merge))
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the final parameters are rounded differently.")
         self._on_merge()
+
+    def _reference_of(self, merge: Merge) -> Tensor:
+        """Return the reference of a final rounding. A restarted syncer that lacks the initial parameters stores one."""
+        index = merge.fragment_index
+        for reference in self._restarted_from.get(index, ()):
+            published = self.state.published[index]
+            rounded = published.clone()
+            round_to_grid_(rounded, reference)
+            if digest(published + (rounded - published)) == merge.digest:
+                return reference
+        return self._initial[index]
 
     def _restart(self, restart: Restart) -> None:
         """Reproduce a syncer restart: drop the quantization residual and restore the checkpointed momentum."""
@@ -300,6 +316,7 @@ class Replay:
         state = self.state
         saved = self._saved[index, restart.checkpoint]
         now = state.save_fragment(index)
+        self._restarted_from.setdefault(index, []).append(now.tensors["published"])
         assert saved is not None
         tensors = saved.tensors
         if saved.version.outer_step != now.version.outer_step:
@@ -319,9 +336,25 @@ class Replay:
         if key in self._saved:
             self._saved[key] = self.state.save_fragment(fragment_index)
         self._has_new_values = True
+        self._retain_if_loaded(self.state.published[fragment_index])
         if key not in self._values and (num_recipients := self._recording.num_recipients(*key)):
             self._num_pending[key] = num_recipients
             self._values[key] = self.state.published[fragment_index].clone(), self.state.digests[fragment_index]
+
+    def _retain_if_loaded(self, value: Tensor) -> None:
+        """Keep a copy of a value if a later learner process loads it from a checkpoint."""
+        awaited = self._recording.loaded_digests - self._loaded.keys()
+        for loaded in as_loaded(value) if awaited else ():
+            if (found := digest(loaded)) in awaited:
+                self._loaded[found] = loaded.clone()
+                self._has_new_values = True
+
+    def _held_value(self, learner: _Learner, index: int) -> Tensor | None:
+        """Return the value that a lagging learner adds a difference to, or ``None`` if it has not been replayed yet."""
+        if index in learner.anchors:
+            return learner.anchors[index]
+        loaded_digest = learner.recorded.loaded_digests.get(index)
+        return self._initial[index] if loaded_digest is None else self._loaded.get(loaded_digest)
 
     def _serve(self, learner: _Learner) -> None:
         """Ask a paused learner to replay its operations for this step, or to train until the next recorded one."""
@@ -375,6 +408,8 @@ class Replay:
             learner.requested.add(index)
             self._send(learner, ms.Ask(round=operation.round, fragment_index=index, wire_format=operation.wire_format))
         elif (index, operation.version) in self._values:
+            if operation.rounding and operation.rounding.is_difference and self._held_value(learner, index) is None:
+                return
             learner.requested.add(index)
             value, value_digest = self._received_value(learner, index, operation)
             merged = [update_id for version, update_id in learner.merged.get(index, ()) if version <= operation.version]
@@ -390,7 +425,7 @@ class Replay:
         value, value_digest = self._values[index, arrival.version]
         if arrival.rounding is None:
             return value, value_digest
-        held = learner.anchors.get(index, self._initial[index]) if arrival.rounding.is_difference else None
+        held = self._held_value(learner, index) if arrival.rounding.is_difference else None
         _, copy = self.state.approximate(value, held, arrival.rounding.wire_format)
         return copy, digest(copy)
 

@@ -3,10 +3,11 @@
 A learner that *keeps up* receives the difference of every merge, and holds identical parameters to all that do. If it
 misses some and its link is fast, it receives the whole fragment. On a slow link it *lags* instead: the syncer stores
 the exact copy that the learner holds, and sends one rounded difference from that copy whenever the link is free. The
-rounding error is part of the next difference. A learner that joins late starts in the same way, from the base model.
+rounding error is part of the next difference. A learner that joins late starts in the same way, from the base model,
+and one that returns after a stop from its checkpoint (see storage/global_model/starting_points.py).
 
-A learner that joins with other weights, such as a checkpoint's, first downloads the model in int8. If a lagging
-learner's link has room to spare, it receives one exact fragment in each interval until it has caught up.
+A learner that joins with other weights, such as a periodic checkpoint's, first downloads the model in int8. If a
+lagging learner's link has room to spare, it receives one exact fragment in each interval until it has caught up.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from dataclasses import replace
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import EXACT_FORMAT, CatchUp, KeptCopies, Publication, Version
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, allows_lagging, relative_size
+from hf_diloco.protocol.syncer.link_policy import allows_lagging, relative_size
 from hf_diloco.protocol.syncer.member_states import LINKED
-from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
+from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.traffic import Traffic
 
 # Differences grow with the root of the time, so beyond this, the error of int2 nears the change of a whole interval.
@@ -72,6 +73,8 @@ class Downloads:
             return replace(exact, is_offer=True)
         if member.upload_meter.is_probing:  # a download in the wrong format could block its link for long
             return None
+        if self._members.suspended_until is not None and self._traffic.has_slow_download(member):
+            exact = replace(exact, is_kept=True)
         if held.accepts_difference(previous) and self._traffic.keeps_up(member) and not is_final:
             return exact
         if not self._traffic.has_slow_download(member):
@@ -81,8 +84,9 @@ class Downloads:
         if not is_final and self._has_room_for_exact(member, exact.version):
             member.made_exact_at = exact.version.outer_step
             return exact
-        wire_format = EXACT_FORMAT if is_final else self._format(member, held, exact.version)
-        catch_up = CatchUp(member.learner_id, wire_format, held.is_rounded, held.digest)
+        wire_format = EXACT_FORMAT if is_final else self._traffic.download_format(member)
+        max_coarse_steps = int(_MAX_COARSE_INTERVALS * self._traffic.upload_plan(member).interval)
+        catch_up = CatchUp(member.learner_id, wire_format, held.is_rounded, held.digest, max_coarse_steps)
         return replace(exact, base=held.version, catch_up=catch_up)
 
     def _has_room_for_exact(self, member: Member, version: Version) -> bool:
@@ -91,29 +95,25 @@ class Downloads:
         share = relative_size(self._traffic.plan.download_format) + relative_size("fp32") / len(self._current)
         return is_due and member.healed and self._traffic.download_fits(member, share)
 
-    def _format(self, member: Member, held: HeldFragment, version: Version) -> str:
-        wire_format = self._traffic.download_format(member)
-        num_missed_steps = version.outer_step - (held.version.outer_step if held.version else 0)
-        if num_missed_steps > _MAX_COARSE_INTERVALS * self._traffic.upload_plan(member).interval:
-            return max(wire_format, PRECISE_FORMAT, key=relative_size)
-        return wire_format
-
     def kept_copies(self, index: int, in_step: Collection[int], now: float) -> KeptCopies | None:
         """Return who needs its copy of a fragment after a merge, which the learners ``in_step`` are waiting for."""
         if not allows_lagging(self._config):
             return None
         new, old = [], []
+        expects_checkpoints = self._members.suspended_until is not None
         for member in self._members.values():
             held = member.fragments[index]
             if self._members.has_departed(member, now):
                 continue
+            if held.version is None:
+                expects_checkpoints = True
             if held.is_rounded or (held.in_flight or held.version) != self._current[index]:
                 old.append(member.learner_id)
                 continue
             will_download = member.learner_id in in_step and self._traffic.keeps_up(member)
             if member.upload_meter.is_probing or (self._traffic.has_slow_download(member) and not will_download):
                 new.append(member.learner_id)
-        return KeptCopies(tuple(new), tuple(old))
+        return KeptCopies(tuple(new), tuple(old), expects_checkpoints)
 
     def needs_final_rounding(self, index: int) -> bool:
         """Return whether a learner lags on a fragment, so that its exact download needs algorithm/grid.py."""

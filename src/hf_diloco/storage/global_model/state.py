@@ -41,10 +41,11 @@ from hf_diloco.protocol.messages import (
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, relative_size
-from hf_diloco.storage.global_model.copies import INITIAL, HeldCopies
+from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.global_model.differences import RecentDifferences
 from hf_diloco.storage.global_model.gate import FragmentGate
 from hf_diloco.storage.global_model.published import PublishedTensors
+from hf_diloco.storage.global_model.starting_points import StartingPoint, StartingPoints
 
 logger = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ class GlobalState:
         directory: Path | None = None,
     ) -> None:
         self.copies = HeldCopies(directory, prefers_memory=spares_disk(layout.num_parameters))
+        self.starting_points = StartingPoints(directory, layout.num_parameters)
         self.layout = layout
         self.owned = range(layout.num_fragments) if owned is None else owned
         self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)
@@ -265,8 +267,10 @@ class GlobalState:
         """Store the published value of a fragment for the learners that need it after the next merge."""
         published = self.published[fragment_index]
         self.copies.keep_only(fragment_index, kept.old)
-        if not self.merged[fragment_index]:
-            self.copies.save(fragment_index, INITIAL, published)
+        outer_step, is_initial = self.versions[fragment_index].outer_step, not self.merged[fragment_index]
+        self.starting_points.ensure_reference(fragment_index, published, outer_step, is_initial=is_initial)
+        if not kept.expects_checkpoints:
+            self.starting_points.forget_stop(fragment_index)
         for learner_id in kept.new:
             self.copies.save(fragment_index, learner_id, published, self.versions[fragment_index])
 
@@ -307,6 +311,10 @@ class GlobalState:
         if message.catch_up is not None:
             return self._fill_for_one(message, message.catch_up)
         index = message.fragment_index
+        if message.is_kept:
+            self.starting_points.save_at_stop(
+                index, self.published[index], self.digests[index], message.version.outer_step
+            )
         if (differences := self.differences[index].since(message.base)) is not None:
             *earlier, last = self.differences[index].formats_since(message.base) or [self._config.wire_format]
             message = replace(message, wire_format=last, earlier_formats=tuple(earlier), digest=self.digests[index])
@@ -320,16 +328,17 @@ class GlobalState:
         index = message.fragment_index
         published = self.published[index]
         shared = replace(message, catch_up=None, base=None if request.is_rounded else message.base)
-        held = self._held_copy(index, message.base, request)
+        held, held_step = self._held_copy(index, message.base, request) or (None, 0)
         is_final = request.wire_format == EXACT_FORMAT
         wire_format = PRECISE_FORMAT if is_final else request.wire_format
-        if held is None:  # a whole model that is rounded more coarsely is not worth training
+        # A whole model or a long difference that is rounded more coarsely is not worth training.
+        if held is None or abs(message.version.outer_step - held_step) > request.max_coarse_steps:
             wire_format = max(wire_format, PRECISE_FORMAT, key=relative_size)
         if self.differences[index].num_bytes_since(shared.base) <= encoded_size(len(published), wire_format):
             self.copies.save(index, request.learner_id, published, message.version)
             return self.fill(shared)
         if is_final:
-            initial = self.copies.load(index, INITIAL)
+            initial = self.starting_points.reference(index)
             if held is None or initial is None or message.base is None:
                 return self.fill(shared)
             message = replace(message, wire_format=EXACT_FORMAT, digest=self.digests[index])
@@ -337,13 +346,16 @@ class GlobalState:
         payload, copy = self.approximate(published, held, wire_format)
         self.copies.save(index, request.learner_id, copy, message.version)
         rounding = Rounding(wire_format, is_difference=held is not None)
-        return replace(message, wire_format=wire_format, digest=digest(copy), rounding=rounding), payload
+        message = replace(message, wire_format=wire_format, digest=digest(copy), rounding=rounding)
+        if message.is_kept:
+            self.starting_points.save_at_stop(index, copy, message.digest, message.version.outer_step)
+        return message, payload
 
-    def _held_copy(self, fragment_index: int, version: Version | None, request: CatchUp) -> Tensor | None:
-        if version is not None:
-            return self.copies.load(fragment_index, request.learner_id, version)
-        initial = self.copies.load(fragment_index, INITIAL)
-        return initial if initial is not None and digest(initial) == request.digest else None
+    def _held_copy(self, fragment_index: int, version: Version | None, request: CatchUp) -> StartingPoint | None:
+        if version is None:
+            return self.starting_points.find(fragment_index, request.digest)
+        copy = self.copies.load(fragment_index, request.learner_id, version)
+        return None if copy is None else StartingPoint(copy, version.outer_step)
 
     def release_optimizer(self) -> None:
         """Free the outer optimizer state. Merging and checkpointing are no longer possible afterwards."""

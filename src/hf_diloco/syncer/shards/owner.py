@@ -18,7 +18,6 @@ from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
-from hf_diloco.storage.global_model.copies import INITIAL
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, Written
 from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
@@ -166,7 +165,7 @@ class FragmentOwner:
                 command.round, index, command.version, command.updates, command.shares, command.formats
             )
         else:
-            self.state.round_final(index, command.version, self.state.copies.load(index, INITIAL))
+            self.state.round_final(index, command.version, self.state.starting_points.reference(index))
         del self._rounds[command.round]
         merged_at = time.monotonic()
         difference, _ = self.state.payload(index, full=False)
