@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
+from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.messages import Version
 from hf_diloco.simulate.cluster import ELASTIC
 from hf_diloco.simulate.merge_cost import SyncerCpu
@@ -117,6 +118,14 @@ def test_early_merges_increase_journal_size_estimate():
     needs = Needs({"all": (10**7,)}, SyncerConfig(keep_checkpoints=1, checkpoint_every_seconds=24), 2)
     early = needs.early_merges(Site(num_learners=2, step_seconds=1, learner_mbit=1000, syncer_mbit=1000))
     assert needs.shard_disk(1, early) - needs.shard_disk(1) == pytest.approx(8e7 - 2e7)
+
+
+def test_early_merges_follow_the_copies_of_an_accelerator():
+    site = Site(num_learners=2, step_seconds=1, learner_mbit=1e6, syncer_mbit=1e6, has_accelerators=True)
+    on_cpus, needs = (Needs({"all": (10**9,)}, SyncerConfig(), 2, site=one) for one in (None, site))
+    budget = CopyBudget(10**9, num_fragments=24, sync_every=24)
+    assert max(needs.early_merges(site)) == pytest.approx(budget.copies_per_step(1))
+    assert needs.learner_memory > on_cpus.learner_memory
 
 
 def test_early_merges_respect_bandwidth_limit():

@@ -126,6 +126,7 @@ def plan(
         machines=SPOT if spot else OWNED,
         syncer_memory_bytes=syncer_memory_gb * 1e9,
         syncer_cpu=SyncerCpu(syncer_cores),
+        has_accelerators=True,
     )
     config = recommended(shapes, settings, site, nproc_per_learner)
     needs = Needs(shapes, config, num_learners, nproc_per_learner, site)

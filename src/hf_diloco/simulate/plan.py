@@ -17,6 +17,7 @@ from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
+from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
@@ -95,6 +96,7 @@ class Site:
     syncer_cpu: SyncerCpu | None = None  # None: never the limit
     round_trip_seconds: float = 0.0
     learner_download_mbit: float | None = None  # None means that a learner downloads as fast as it uploads.
+    has_accelerators: bool = False
 
     @property
     def downstream(self) -> Site:
@@ -187,12 +189,22 @@ class Needs:
 
         members = Members(self.resolved_config)
         lag_steps = _MULTI_RANK_LAG_STEPS if num_ranks > 1 else 0
-        members.present = [Member(learner_id=0, incarnation="", fragments=[], apply_lag_steps=lag_steps)]
+        copies_per_step = 0.0
+        if site is not None and site.has_accelerators:
+            budget = CopyBudget(self.layout.num_parameters, self._num_fragments, config.sync_every)
+            copies_per_step = budget.copies_per_step(site.step_seconds)
+        members.present = [
+            Member(
+                learner_id=0, incarnation="", fragments=[], apply_lag_steps=lag_steps, copies_per_step=copies_per_step
+            )
+        ]
         flow = Flow(self.resolved_config, members)
         flow.set_model(shapes.values())
         self._window = min(flow.window(members.present[0]), self._num_fragments)
         # A learner answers at one step boundary and applies the merge at the next.
         self._protocol_merges_per_step = min(self._window, flow.max_open_rounds(), len(sizes) / (2 + lag_steps))
+        if copies_per_step:
+            self._protocol_merges_per_step = min(self._protocol_merges_per_step, copies_per_step)
         due = self._new_schedule()
         due.advance(0, 1, self._min_interval)
         num_first = math.ceil(min(len(sizes) / due.interval, self._protocol_merges_per_step))
