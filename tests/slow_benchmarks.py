@@ -24,6 +24,15 @@ def test_learner_memory_benchmark_runs(tmp_path):
     assert figures(output, "^# merges")[0] >= 9  # one for each fragment of this model
 
 
+def test_disk_writes_benchmark_runs(tmp_path):
+    output = run_benchmark("disk_writes.py --layers 2 --width 64 --step-seconds 2", tmp_path)
+    pattern = "current: # MB per step, .* # lagging downloads; recovery of # merges with # lost"
+    keeping_up, lagging = (figures(output, f"{name}, {pattern}") for name in ("keeping up", "one lagging"))
+    assert 0 < keeping_up[0] < lagging[0]
+    assert keeping_up[1] == 0 < lagging[1]
+    assert lagging[2] > lagging[3] == 0
+
+
 def test_plan_benchmark_runs(tmp_path):
     output = run_benchmark("plan.py --layers 2 --steps 8 --step-seconds 0.3", tmp_path, may_miss_target=True)
     for name in ("received", "sent", "syncer memory", "learner memory", "tape"):
