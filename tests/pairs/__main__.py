@@ -1,0 +1,76 @@
+"""Run random jobs with and without one learner. `python tests/pairs 7` repeats seed 7, and `0:500` runs 500 seeds."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import os
+import sys
+import time
+import traceback
+from collections import Counter
+from pathlib import Path
+
+
+def parse_seeds(text: str) -> range:
+    first, _, stop = text.partition(":")
+    return range(int(first), int(stop or int(first) + 1))
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python tests/pairs", description=__doc__)
+    parser.add_argument(
+        "seeds", nargs="+", type=parse_seeds, metavar="SEED|FIRST:STOP", help="a seed, or a range without its end"
+    )
+    parser.add_argument("-v", "--logs", action="store_true", help="print the merges and warnings of both runs")
+    parser.add_argument("-q", "--quiet", action="store_true", help="print only one line for each problem")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiply the length of the jobs (200 to 600 steps)")
+    return parser.parse_args()
+
+
+def run_seed(seed: int, args: argparse.Namespace) -> list[str]:
+    """Run one pair, print what the options ask for, and return its problems."""
+    from pairs.checks import problems_of, run_pair
+    from pairs.jobs import draw_pair
+
+    began_at = time.process_time()
+    try:
+        pair = run_pair(*draw_pair(seed, args.scale))
+    except Exception as error:
+        traceback.print_exc()
+        return [f"error: {error!r}"]
+    problems = problems_of(pair)
+    if args.logs:
+        print("Without the extra learner:", *pair.without.log, "With it:", *pair.with_extra.log, sep="\n")
+    if args.logs or (problems and not args.quiet):
+        print(f"seed {seed}: {pair}")
+    if not problems and not args.quiet:
+        ratio = pair.with_extra.seconds / pair.without.seconds
+        print(f"seed {seed} passed: {ratio:.2f} of the time, {time.process_time() - began_at:.1f} CPU s", flush=True)
+    return problems
+
+
+def main() -> int:
+    args = parse_arguments()
+    seeds = [seed for span in args.seeds for seed in span]
+    kinds: Counter[str] = Counter()
+    num_failed = 0
+    for seed in seeds:
+        problems = run_seed(seed, args)
+        for problem in problems:
+            print(f"seed {seed} FAILED {problem}", flush=True)
+        kinds.update(problem.partition(":")[0] for problem in problems)
+        num_failed += bool(problems)
+        if seed == seeds[0]:
+            # Later collections need not visit the objects of the imported libraries.
+            gc.freeze()
+    for kind, count in kinds.most_common():
+        print(f"{count:4} {kind}")
+    print(f"{num_failed} of {len(seeds)} pairs failed, in {time.process_time():.1f} CPU s")
+    return int(num_failed > 0)
+
+
+if __name__ == "__main__":
+    os.environ["OMP_NUM_THREADS"] = "1"
+    sys.path[0] = str(Path(__file__).absolute().parent.parent)
+    sys.exit(main())

@@ -1,0 +1,210 @@
+"""Runs a job on the real syncer and learners in virtual time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+
+import torch
+
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
+from pairs.jobs import Incident, Job, Machine
+
+FRAGMENT_SIZE = 2048
+NOTICE_SECONDS = 30.0
+ALIVE_SECONDS = 25.0
+# A learner that waits for work notices it within this share of the duration of the run.
+MAX_POLL_SHARE = 0.007
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The result of one run. The lists hold numbers of examples, by learner id."""
+
+    seconds: float  # until the model was saved; infinite if it never was
+    trained: list[int]
+    merged: list[int]
+    interrupted: list[int]  # not merged in every fragment when an incident ended the learner's process
+    coverage: dict[str, Coverage]
+    log: list[str]
+
+    def __str__(self) -> str:
+        return f"saved at {self.seconds:.0f} s, trained {self.trained}, merged {self.merged}"
+
+
+class RandomWalk:
+    """A model whose steps are random. They are only drawn when a fragment is read."""
+
+    def __init__(self, seed: int, num_fragments: int) -> None:
+        self.shapes = {f"layer{index}": (FRAGMENT_SIZE,) for index in range(num_fragments)}
+        self.positions = []
+        self.num_examples = 0
+        self._values = [torch.zeros(FRAGMENT_SIZE) for _ in range(num_fragments)]
+        self._num_steps = 0
+        self._drawn_until = [0] * num_fragments
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def begin_step(self, global_step):
+        pass
+
+    def end_step(self):
+        self._num_steps += 1
+        self.num_examples += len(self.positions)
+        return len(self.positions)
+
+    def read(self, fragment):
+        distance = 1e-3 * math.sqrt(self._num_steps - self._drawn_until[fragment.index])
+        self._drawn_until[fragment.index] = self._num_steps
+        noise = torch.randn(FRAGMENT_SIZE, generator=self._generator)
+        return self._values[fragment.index].add_(noise, alpha=distance).clone()
+
+    def add_(self, fragment, correction):
+        self._values[fragment.index].add_(correction)
+
+    def write_(self, fragment, value):
+        self._drawn_until[fragment.index] = self._num_steps
+        self._values[fragment.index].copy_(value)
+
+    def forget(self):
+        """Return to the base model, which a new process loads."""
+        self._drawn_until = [self._num_steps] * len(self._values)
+        for values in self._values:
+            values.zero_()
+
+
+class JobRun(VirtualRun):
+    """A run whose learners have their own datasets, batches and incidents. It is over once the model is saved."""
+
+    def __init__(self, job: Job) -> None:
+        machines = job.machines
+        self.models = [RandomWalk(learner_id, job.num_fragments) for learner_id in range(len(machines))]
+        self.log: list[str] = []
+        self.interrupted = [0] * len(machines)
+        self._job = job
+        self._specs = [_data_spec(job, machine) for machine in machines]
+        self._quitting: set[int] = set()
+        config = SyncerConfig(
+            num_fragments=job.num_fragments,
+            total_steps=job.length if job.unit in ("steps", "recipe steps") else None,
+            recipe_learners=1 if job.unit == "recipe steps" else None,
+            total_tokens=job.length if job.unit == "tokens" else None,
+        )
+        speeds = [_speed(job, machine) for machine in machines]
+        starts = [machine.start_seconds for machine in machines]
+        super().__init__(config, self.models, speeds, self._log, data=self._specs[0], start_seconds=starts)
+        for learner_id, machine in enumerate(machines):
+            if machine.incident:
+                self.at(machine.incident.at_seconds, partial(self._begin_incident, learner_id, machine.incident))
+
+    @property
+    def is_over(self) -> bool:
+        return self.saved_at is not None
+
+    def _start(self, learner_id, *arguments):
+        spec = self._specs[learner_id]
+        total_steps = spec.steps_until(spec.limit) if spec.num_epochs else self._hello.total_steps
+        self._hello = replace(self._hello, data=spec, step=StepSpec(spec.step_size), total_steps=total_steps)
+        super()._start(learner_id, *arguments)
+        learner = self._learners[learner_id]
+        learner._poll = partial(self._poll, learner)
+
+    def _poll(self, learner: VirtualLearner, ask: Callable[[], object]) -> None:
+        """Let a waiting learner ask for work less and less often, because its requests would dominate the cost."""
+        if self.now >= learner._poll_at:
+            ask()
+            waited_seconds = self.now - (learner.milestones.last_step_at or learner.milestones.started_at)
+            seconds = min(waited_seconds / 2, MAX_POLL_SHARE * max(self.now, self._job.ideal_seconds))
+            learner._poll_at = self.now + max(seconds, self._job.step_seconds / 4)
+            self.at(learner._poll_at, learner._wake)
+
+    def _begin_incident(self, learner_id: int, incident: Incident) -> None:
+        if incident.kind == "pause":
+            self.pause(learner_id, incident.away_seconds)
+            self._report_alive(self._learners[learner_id], self.now + incident.away_seconds)
+        elif incident.kind == "crash":
+            self.crash(learner_id, incident.away_seconds)
+        else:
+            if incident.kind == "quit":
+                self._quitting.add(learner_id)
+            notice_seconds = max(NOTICE_SECONDS, 3 * self._job.machines[learner_id].step_seconds)
+            self.preempt(learner_id, notice_seconds, incident.away_seconds)
+
+    def _report_alive(self, learner: VirtualLearner, until: float) -> None:
+        """Send the reports of a learner that evaluates."""
+        if self.now < until:
+            learner.send(ms.Alive())
+            self.after(ALIVE_SECONDS, partial(self._report_alive, learner, until))
+
+    def _replace(self, learner, away_seconds):
+        batch_size = self._job.machines[learner.learner_id].batch_size
+        self.interrupted[learner.learner_id] += learner.progress.unmerged_steps() * batch_size
+        if learner.learner_id in self._quitting and learner.is_alive:
+            self.receive(learner, ms.Goodbye(reason="quit"), None)
+        super()._replace(learner, away_seconds)
+
+    def receive(self, learner, message, payload):
+        if isinstance(message, ms.Goodbye) and learner.learner_id in self._quitting:
+            message = ms.Goodbye(reason="quit", for_good=True)
+        super().receive(learner, message, payload)
+
+    def _log(self, kind: str, **fields) -> None:
+        if kind == "round":
+            updates = [(one["learner_id"], one["steps"], one["wire_format"]) for one in fields["participants"]]
+            self.log.append(f"{self.now:9.1f} merge of fragment {fields['fragment_index']}: {updates}")
+        elif kind in ("begin", "leave", "warning", "refusal", "discarded"):
+            self.log.append(f"{self.now:9.1f} {kind} {fields}")
+
+
+@lru_cache(maxsize=2)
+def run_job(job: Job) -> Outcome:
+    """Run a job, unless the previous pair has run it."""
+    run = JobRun(job)
+    limit_seconds = _limit_seconds(job)
+    # This keeps the agenda of a stuck run from running empty.
+    run.at(math.inf, lambda: None)
+    try:
+        run.run(limit_seconds)
+    finally:
+        run.syncer.close()
+    for process in run.processes:
+        run.log.append(f"learner {process.learner_id}: {process.milestones}")
+    return Outcome(
+        seconds=math.inf if run.saved_at is None else run.saved_at,
+        trained=[model.num_examples for model in run.models],
+        merged=[run.syncer.ledger.account(learner_id).tokens_merged for learner_id in range(len(job.machines))],
+        interrupted=run.interrupted,
+        coverage={one.dataset: one for one in run.syncer.data.coverage()},
+        log=run.log,
+    )
+
+
+def _limit_seconds(job: Job) -> float:
+    """Return the time after which a run counts as stuck. It covers the hour that a run may wait for a learner."""
+    transfer_seconds = max(machine.upload_seconds + machine.download_seconds for machine in job.machines)
+    slowest_seconds = max(replace(job, machines=(machine,)).ideal_seconds for machine in job.machines)
+    return 3600 + 6 * transfer_seconds + 3 * slowest_seconds
+
+
+def _data_spec(job: Job, machine: Machine) -> DataSpec:
+    num_epochs = job.length if job.unit == "epochs" else None
+    return DataSpec(machine.dataset, "random", machine.num_examples, machine.batch_size, num_epochs=num_epochs)
+
+
+def _speed(job: Job, machine: Machine) -> Speed:
+    speed = Speed(step_seconds=machine.step_seconds, link_seconds=0.001, jitter=0.02)
+    if not machine.upload_seconds:
+        return speed
+    model_bytes = 2 * job.num_fragments * FRAGMENT_SIZE
+    return replace(
+        speed,
+        link_seconds=0.02,
+        upload_bytes_per_second=model_bytes / machine.upload_seconds,
+        bytes_per_second=model_bytes / machine.download_seconds,
+    )
