@@ -99,3 +99,33 @@ def test_last_suspects_are_tried_in_turn_and_only_after_the_other_steps_are_merg
     assert ledger.lease(0, request, members, 0.0).spans == ()
     ledger.merged(0, "a", 0, at_step=1, num_steps=1)
     assert ledger.lease(0, request, members, 0.0).spans == ((2, 3),)
+
+
+def two_readers_with_two_examples_left():
+    """Return a ledger in which learner 0 has trained all but two examples, and a function that requests those."""
+    ledger = DataLedger(SyncerConfig(num_fragments=1))
+    members = {learner_id: Member(learner_id, "a", []) for learner_id in (0, 1)}
+    for learner_id in members:
+        ledger.join(learner_id, "a", DataSpec("data", "random", 4, 2, num_epochs=1))
+    record_step(ledger, 1, ((0, 2),))
+    ledger.merged(0, "a", 0, at_step=1, num_steps=1)
+    request = DataRequest(number=1, first_record=1, held=(), num_wanted=2, is_waiting=True)
+    return ledger, lambda learner_id, **limit: ledger.lease(learner_id, request, members, 0.0, **limit).spans
+
+
+def test_learner_that_would_deliver_late_leaves_the_last_examples_to_the_others():
+    _, lease = two_readers_with_two_examples_left()
+    assert lease(1, max_steps=0) == ()
+    assert lease(0) == ((2, 4),)
+
+
+@pytest.mark.parametrize("obstacle", ["they are suspect", "it failed on them twice", "it is held back too"])
+def test_learner_that_would_deliver_late_gets_the_examples_that_the_other_does_not(obstacle):
+    ledger, lease = two_readers_with_two_examples_left()
+    if obstacle == "they are suspect":
+        fault = DataFault("load", ((2, 4),), batch_size=2)
+        ledger.state.datasets["data"].quarantine.blame(fault, 0, 0, is_healthy=True)
+    elif obstacle == "it failed on them twice":
+        ledger.state.readers[0].failed_twice.add([(2, 4)])
+    assert lease(0, max_steps=0 if obstacle == "it is held back too" else 100) == ()
+    assert lease(1, max_steps=0) == ((2, 4),)

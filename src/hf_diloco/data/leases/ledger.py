@@ -43,6 +43,8 @@ class DataLedger:
         self._returned = set(self._readers)
         self._replaced: dict[int, Reader] = {}  # by learner, its previous process, whose last update may yet be merged
         self._maps = {name: _position_map(data) for name, data in self._datasets.items()}
+        # Learners whose last request was denied because others would be done with the data sooner.
+        self._held_back: set[int] = set()
         self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
         self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
@@ -149,7 +151,8 @@ class DataLedger:
     ) -> DataLease:
         """Assign examples to a learner in response to ``request``, which must be passed to :meth:`record` first.
 
-        It is given none beyond those for ``max_steps`` more steps. If it cannot help, it loses those that it holds.
+        It is given none beyond those for ``max_steps`` more steps, unless no other learner would train the rest. If it
+        cannot help, it loses those that it holds.
         """
         reader = self._readers[learner_id]
         data = self._datasets[reader.dataset]
@@ -161,7 +164,7 @@ class DataLedger:
         revoked = tuple(reader.held) if is_set_aside else self._lost_by(learner_id, peers)
         reader.held.remove(revoked)
         taken = self._taken_of(reader.dataset)
-        num_allowed = max(max_steps * reader.step_size - size_of(reader.held), 0)
+        num_allowed = max(self._limit(learner_id, peers, max_steps) - size_of(reader.held), 0)
         if is_limited := num_allowed < request.num_wanted:
             request = replace(request, num_wanted=int(num_allowed))
         demand = Demand(learner_id, request, peers, taken, lambda is_last: self._trial(learner_id, is_last=is_last))
@@ -183,6 +186,27 @@ class DataLedger:
             watched=data.quarantine.announced(reader.held),
             **offer._asdict(),
         )
+
+    def _limit(self, learner_id: int, peers: Mapping[int, Reader], max_steps: float) -> float:
+        """Return how many positions a learner may hold, and record whether that leaves it without any.
+
+        A limit assumes that the others train the rest. They do not if it is reserved for a trial on this learner, if
+        they have failed on it, or if they are held back too. All learners would then wait for each other.
+        """
+        step_size = peers[learner_id].step_size
+        if max_steps * step_size >= 1:
+            self._held_back.discard(learner_id)
+            return max_steps * step_size
+        self._held_back.add(learner_id)
+        # Without active peers, the limit comes from a learner that takes the rest after its evaluation.
+        if len(peers) == 1 or any(map(self._has_work, peers.keys() - self._held_back)):
+            return 0
+        return math.inf
+
+    def _has_work(self, learner_id: int) -> bool:
+        """Return whether a learner has data to train or to deliver, or could be given some."""
+        reader = self._readers[learner_id]
+        return bool(reader.held or reader.unmerged or self._free(reader) or self._trial(learner_id, is_last=True))
 
     @property
     def _num_total(self) -> int:
@@ -375,10 +399,7 @@ class DataLedger:
         if not data.unread((0, data.spec.limit)):
             return True
         if readers := self._active(data.spec.dataset):
-            return not any(
-                reader.held or reader.unmerged or self._free(reader) or self._trial(who, is_last=True)
-                for who, reader in readers.items()
-            )
+            return not any(map(self._has_work, readers))
         return all(
             member.connection is not Connection.ABSENT or now >= member.absent_since + self._config.finish_wait_seconds
             for member in filter(None, map(members.get, data.learner_ids))
