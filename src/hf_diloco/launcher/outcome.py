@@ -10,6 +10,7 @@ from pathlib import Path
 from hf_diloco.monitoring.formatting import count, loss, num_skipped, shorter, steps, tokens_line
 from hf_diloco.monitoring.result import better_model_lines, saved_loss_line, time_lines
 from hf_diloco.monitoring.waste import waste_warnings
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.status_file import Status
 
@@ -108,7 +109,8 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
 def _has_lost_planned_tokens(status: Status) -> bool:
     """Return whether losses left a run short. Lost steps may have been repeated, and slow learners lose nothing."""
     planned, tokens = status.tokens_planned, status.tokens
-    overwritten = sum(row.tokens_overwritten for row in status.learners if not row.resets)  # as the settings ask
+    # The settings ask for these losses.
+    overwritten = sum(row.tokens_lost_by_reason.get(DiscardReason.OVERWRITTEN.value, 0) for row in status.learners)
     return planned is not None and min(planned - tokens.merged, tokens.lost - overwritten) > _TOLERATED_LOSS * planned
 
 

@@ -14,6 +14,7 @@ from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.spans import Spans
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait
@@ -249,6 +250,7 @@ class Progress(Stamped):
     loss: float | None = None  # This is the latest training loss.
     finished: bool = False  # Training has ended and the learner waits for the final parameters.
     tokens_overwritten: int = 0  # This many tokens of local progress were discarded, averaged over fragments.
+    discard_reason: DiscardReason = DiscardReason.UNKNOWN  # The latest of them were discarded for this reason.
     paused_seconds: float = 0.0  # The training thread has spent this long on synchronization in total.
     tokens_accounted: int = 0  # This many tokens are merged or discarded, averaged over fragments.
     learning_rate: float | None = None  # This is the largest rate among the parameter groups in the latest step.
@@ -548,6 +550,7 @@ class UpdateRefused:
     fragment_index: int
     reason: str
     start_over: bool  # The learner must discard its local progress and continue from the global parameters.
+    discard_reason: DiscardReason = DiscardReason.FAULT  # It reports the discarded tokens with this reason.
 
 
 @dataclass(frozen=True, kw_only=True)

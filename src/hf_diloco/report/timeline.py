@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from hf_diloco._deprecated import renamed
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.ancestry import Fork
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.storage import events
 from hf_diloco.storage.status_file import BetterModel, Status, Tokens
 from hf_diloco.syncer.status.accounting import Ledger
@@ -108,7 +109,9 @@ class _Learner:
     since: float = 0.0
     last_seen: float = 0.0
     incident: Incident | None = None  # not resolved yet
-    discarding: Incident | None = None  # to which further discarded tokens of its process are added
+    # The incidents to which further discarded tokens of its process are added.
+    discarding: dict[DiscardReason, Incident] = field(default_factory=dict)
+    reset: Incident | None = None  # whose discarded tokens it has yet to report
 
 
 @renamed(spells="spans")
@@ -278,7 +281,7 @@ class Timeline:
             self._on_lost(learner, now, "its connection was replaced")
         is_same = self._process(learner) == (event.learner_id, event.incarnation)
         if not is_same:
-            learner.discarding = None
+            learner.discarding, learner.reset = {}, None
             if learner.state == "lost" and learner.incident is None:
                 self._on_lost(learner, learner.since, "while the syncer was down")
                 self.incidents[-1].noticed_seconds = None  # there was no syncer to detect it
@@ -302,16 +305,19 @@ class Timeline:
         num_tokens = event.tokens_discarded - account.overwritten.get(account.incarnation, 0)
         if num_tokens <= 0:  # a restarted syncer has recorded them again
             return
-        if learner.discarding is None:
-            if self._overwrites:
-                what, reason = IncidentKind.OVERWRITTEN, "the run has --on-arrival overwrite"
-            else:
-                what, reason = IncidentKind.DISCARDED, "its updates missed their merges, as on a slow link"
-            learner.discarding = Incident(now, event.learner_id, what, reason)
-            self.incidents.append(learner.discarding)
-        learner.discarding.tokens_lost += num_tokens
-        if learner.discarding.what is IncidentKind.INVALID_UPDATE:  # later losses have another cause
-            learner.discarding = None
+        reason = DiscardReason.parse(event.reason)
+        if learner.reset and reason in (DiscardReason.FAULT, DiscardReason.APART, DiscardReason.UNKNOWN):
+            learner.reset.tokens_lost += num_tokens
+            learner.reset = None
+            return
+        if reason is DiscardReason.UNKNOWN and self._overwrites:
+            reason = DiscardReason.OVERWRITTEN
+        if reason not in learner.discarding:
+            what = IncidentKind.OVERWRITTEN if reason is DiscardReason.OVERWRITTEN else IncidentKind.DISCARDED
+            cause = "" if reason is DiscardReason.UNKNOWN else reason.cause
+            learner.discarding[reason] = Incident(now, event.learner_id, what, cause)
+            self.incidents.append(learner.discarding[reason])
+        learner.discarding[reason].tokens_lost += num_tokens
 
     def _on_leave(self, event: events.Leave, now: float) -> None:
         learner = self._learner(event.learner_id)
@@ -421,9 +427,11 @@ class Timeline:
     def _on_refusal(self, event: events.Refusal, now: float) -> None:
         if event.rejects_learner or event.rejects_update:  # a rejected fragment is only sent again
             what = IncidentKind.INVALID_UPDATE if event.rejects_update else IncidentKind.REJECTED
+            if event.discard_reason == DiscardReason.APART.value:
+                what = IncidentKind.DISCARDED
             self._add_incident(Incident(now, event.learner_id, what, event.reason))
             if event.start_over is True:
-                self._learner(event.learner_id).discarding = self.incidents[-1]
+                self._learner(event.learner_id).reset = self.incidents[-1]
 
     def _on_fault(self, event: events.Fault, now: float) -> None:
         self.incidents.append(Incident(now, event.learner_id, IncidentKind.INJECTED, event.fault))

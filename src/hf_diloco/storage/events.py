@@ -17,6 +17,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import DataReport, RoundId, Version
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
@@ -210,6 +211,7 @@ class Discarded(Event, kw_only=True, tag="discarded"):
     learner_id: int
     tokens_trained: int  # total of the process
     tokens_discarded: int  # likewise, averaged over the fragments
+    reason: str = DiscardReason.UNKNOWN.value  # for those since the previous such event; unknown before release 0.8.0
 
 
 class Evaluation(Event, kw_only=True, tag="evaluation"):
@@ -236,6 +238,7 @@ class Refusal(Event, kw_only=True, tag="refusal"):
     update_id: str | UnsetType = UNSET  # set for a rejected update
     start_over: bool | UnsetType = UNSET
     fragment_index: int | UnsetType = UNSET  # set for a rejected fragment
+    discard_reason: str | UnsetType = UNSET  # set for a rejected update since release 0.8.0
 
     @property
     def rejects_update(self) -> bool:

@@ -65,6 +65,7 @@ class LearnerStatus(Struct, kw_only=True):
     tokens_merged: Annotated[int, _help("Tokens merged into the global model, averaged over fragments.")] = 0
     tokens_lost: Annotated[int, _help("Tokens that will never be merged.")] = 0
     tokens_overwritten: Annotated[int, _help("Lost tokens whose progress a merged fragment overwrote.")] = 0
+    tokens_lost_by_reason: dict[str, int] = field(default_factory=dict)  # by the value of a `DiscardReason`
     restarts: Annotated[int, _help("Restarts of the learner.")] = 0
     updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
     updates_refused: Annotated[int, _help("Updates rejected as invalid or faulty.")] = 0

@@ -256,6 +256,8 @@ class RunCoordinator:
 
     def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         account = self.ledger.account(learner_id)
+        if self.rounds.phase in MERGING:
+            account.record_end(self.rounds.members[learner_id].standing, goodbye)
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
@@ -407,7 +409,12 @@ class RunCoordinator:
         account = self.ledger.account(learner_id)
         discarded = progress.tokens_overwritten
         if discarded > account.overwritten.get(account.incarnation, 0):
-            event = events.Discarded(learner_id=learner_id, tokens_trained=progress.tokens, tokens_discarded=discarded)
+            event = events.Discarded(
+                learner_id=learner_id,
+                tokens_trained=progress.tokens,
+                tokens_discarded=discarded,
+                reason=progress.discard_reason.value,
+            )
             self._tape.record(event)
         account.report(progress)
 
@@ -598,6 +605,8 @@ class RunCoordinator:
             return
         if self.rounds.phase is RunPhase.SAVING:
             self.state.reset_to_published()
+            for member in self.rounds.members.connected():
+                self.ledger.account(member.learner_id).record_end(member.standing)
             self.ledger.end()
             self.progress.end(self.checkpointer.latest_step())
             self.progress.tell_latecomers()

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, InModel, LocalFragment
 from hf_diloco.protocol.pace import StepTimer
 
@@ -18,6 +19,7 @@ class Counters:
     tokens: int = 0
     steps_overwritten: float = 0.0  # mean over the fragments
     tokens_overwritten: float = 0.0
+    discard_reason: DiscardReason = DiscardReason.UNKNOWN  # of the latest of those tokens
     paused_seconds: float = 0.0  # total time that synchronization has blocked training
     loss: float | None = None
     learning_rate: float | None = None
@@ -60,6 +62,7 @@ class Counters:
             learning_rate=self.learning_rate,
             finished=finished,
             tokens_overwritten=round(self.tokens_overwritten),
+            discard_reason=self.discard_reason,
             paused_seconds=round(self.paused_seconds, 3),
         )
 

@@ -27,6 +27,7 @@ from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.life_cycle import AFTER_LOOP, STAGE_TRANSITIONS, Stage, StageEvent
@@ -417,6 +418,7 @@ class LearnerState:
         # Reset all fragments at one boundary, because a diverged fragment would corrupt the others again.
         if message.start_over:
             self._reset |= _Reset.WANTED
+            self.counters.discard_reason = message.discard_reason
 
     def _fragment(self, index: int) -> LocalFragment:
         if not 0 <= index < len(self.fragments):
@@ -559,6 +561,8 @@ class LearnerState:
         keeps = carries and has_progress and not is_stale
         if keeps:
             fragment.check_overtaken(self.counters.steps)
+        elif has_progress:
+            self.counters.discard_reason = DiscardReason.STALE if carries else DiscardReason.OVERWRITTEN
         keeps_local = keeps and fragment.keeps_local(self.counters.steps, self._interval_steps)
         fragment.record_arrival(self.counters.steps, keeps_local=keeps_local)
         settled = fragment.take(discards_progress=not keeps)

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import RoundId, Update, UpdateRefused
 
 _OUTLIER_RATIO = 3.0  # to the norm of the other learners' updates
@@ -48,6 +49,7 @@ class Verdict(NamedTuple):
 
     action: Literal["reject", "reset", "exclude"]
     reason: str
+    discard_reason: DiscardReason = DiscardReason.FAULT
 
     @property
     def resets(self) -> bool:
@@ -57,7 +59,11 @@ class Verdict(NamedTuple):
     def message_for(self, update: Update) -> UpdateRefused:
         """Return the message that tells the sender of ``update``."""
         return UpdateRefused(
-            round=update.round, fragment_index=update.fragment_index, reason=self.reason, start_over=self.resets
+            round=update.round,
+            fragment_index=update.fragment_index,
+            reason=self.reason,
+            start_over=self.resets,
+            discard_reason=self.discard_reason,
         )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.transitions import Transitions, ignored_in
 
 
@@ -56,6 +57,17 @@ class Standing(Enum):
     def reason(self) -> str:
         """A clause about the learner, for messages."""
         return self.value
+
+    @property
+    def discard_reason(self) -> DiscardReason:
+        """What to record for the work that a learner loses while it is set aside."""
+        reasons = {
+            Standing.HUNG: DiscardReason.HUNG,
+            Standing.UNSTEADY: DiscardReason.UNSTEADY_LINK,
+            Standing.TOO_SLOW: DiscardReason.SLOW_LINK,
+            Standing.TOO_LATE: DiscardReason.SLOW_LINK,
+        }
+        return reasons.get(self, DiscardReason.UNKNOWN)
 
 
 class Event(Enum):

@@ -75,8 +75,13 @@ class Requests:
         if not has_work:
             return []
         member.discarded_steps = member.steps
-        reason = "this learner's link is too slow to help"
-        refusal = UpdateRefused(round=NO_ROUND, fragment_index=0, reason=reason, start_over=True)
+        refusal = UpdateRefused(
+            round=NO_ROUND,
+            fragment_index=0,
+            reason=member.standing.reason,
+            start_over=True,
+            discard_reason=member.standing.discard_reason,
+        )
         return [Send((member.learner_id,), refusal)]
 
     def choose_ahead(self, member: Member, askable: Collection[int], due: DueFragments, outer_step: int) -> int | None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from hf_diloco.algorithm.divergence import is_too_far_apart, num_repair_steps, weight_if_behind
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import Shares, Update, Version
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.members import Member
@@ -58,7 +59,7 @@ class Rivals:
         if known.fate != "dropped":
             return None
         reason = f"it trained {known.first.steps:,} steps apart from the others, too many to average so near the end"
-        return Verdict("reset", reason)
+        return Verdict("reset", reason, DiscardReason.APART)
 
     def take_warnings(self) -> list[Warn]:
         """Return the warnings about the verdicts since the last call."""

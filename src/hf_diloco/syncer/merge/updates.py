@@ -90,7 +90,11 @@ def round_event(
 def refusal_event(learner_id: int, update: ms.Update, verdict: Verdict) -> events.Refusal:
     """Build the tape event for a rejected update."""
     return events.Refusal(
-        learner_id=learner_id, update_id=update.update_id, reason=verdict.reason, start_over=verdict.resets
+        learner_id=learner_id,
+        update_id=update.update_id,
+        reason=verdict.reason,
+        start_over=verdict.resets,
+        discard_reason=verdict.discard_reason.value,
     )
 
 

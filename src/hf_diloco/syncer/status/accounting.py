@@ -5,13 +5,15 @@ from __future__ import annotations
 import copy
 import dataclasses
 import math
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco.protocol.messages import Hello, Progress
+from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.messages import Goodbye, Hello, Progress
 from hf_diloco.protocol.syncer.fault_detection import Verdict
+from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
 from hf_diloco.storage.run_length import Unit
@@ -72,6 +74,10 @@ class Account:
     overwritten: dict[str, int] = field(default_factory=dict)  # discarded by the learner itself
     dropped: dict[str, int] = field(default_factory=dict)  # neither held by the learner nor part of the model
     phase_seconds: dict[str, Sequence[float]] = field(default_factory=dict)  # see `Progress`
+    # The tokens in `overwritten`, by the value of their `DiscardReason`.
+    discarded: dict[str, int] = field(default_factory=dict)
+    # By process, why the tokens that it held are lost. A process without an entry was interrupted.
+    end_reasons: dict[str, str] = field(default_factory=dict)
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -98,6 +104,8 @@ class Account:
     def connect(self, process: str) -> None:
         """Make a process the latest one. The unmerged tokens of any other are lost."""
         has_left, self.has_ended = self.has_ended, False
+        if not has_left:
+            self.end_reasons.pop(process, None)
         if process != self.incarnation:
             self.num_resumes += has_left and self.incarnation in self.trained
             self.incarnation = process
@@ -111,6 +119,9 @@ class Account:
 
     def report(self, progress: Progress) -> None:
         self.count_trained(self.incarnation, progress.tokens)
+        if (num_discarded := progress.tokens_overwritten - self.overwritten.get(self.incarnation, 0)) > 0:
+            reason = progress.discard_reason.value
+            self.discarded[reason] = self.discarded.get(reason, 0) + num_discarded
         self.overwritten[self.incarnation] = progress.tokens_overwritten
         # The learner counts a merge after the syncer does, so it can only be ahead if a recovery has lost merges.
         dropped = math.floor(progress.tokens_accounted - self.merged.get(self.incarnation, 0.0))
@@ -162,6 +173,35 @@ class Account:
         """Number of tokens that are missing because the learner exited or discarded them, or their merge was lost."""
         return max(round(self.tokens_trained - sum(self.merged.values()) - self.tokens_pending), 0)
 
+    def record_end(self, standing: Standing, goodbye: Goodbye | None = None) -> None:
+        """Record why the latest process cannot deliver what it holds. Without a ``goodbye``, the run has ended."""
+        if goodbye is not None and goodbye.is_eviction:
+            self.end_reasons[self.incarnation] = DiscardReason.EVICTED.value
+        elif standing is not Standing.COUNTS:
+            self.end_reasons[self.incarnation] = standing.discard_reason.value
+        elif goodbye is None:
+            self.end_reasons[self.incarnation] = DiscardReason.RUN_ENDED.value
+
+    def tokens_lost_by_reason(self) -> dict[str, int]:
+        """Divide :attr:`tokens_lost` by the recorded reasons."""
+        recorded = Counter(self.discarded)
+        for process in self.trained:
+            num_unrestored = self._tokens_dropped(process) - self.overwritten.get(process, 0)
+            recorded[DiscardReason.MERGES_LOST.value] += num_unrestored
+            if self.has_ended or process != self.incarnation:
+                reason = self.end_reasons.get(process, DiscardReason.INTERRUPTED.value)
+                recorded[reason] += round(self.tokens_held(process))
+        # Earlier releases recorded no reasons. The records can also exceed the loss, because an update that was in
+        # transit when its learner discarded the steps may still be merged.
+        num_left = self.tokens_lost
+        recorded[DiscardReason.UNKNOWN.value] += max(num_left - recorded.total(), 0)
+        lost = {}
+        for reason, num_tokens in recorded.most_common():
+            if num_tokens and num_left:
+                lost[reason] = min(num_tokens, num_left)
+                num_left -= lost[reason]
+        return lost
+
     def reject(self, reason: str, now: float) -> None:
         """Record that an update arrived too late to be merged. The learner's next update includes its changes."""
         self.num_late += 1
@@ -169,9 +209,10 @@ class Account:
         self.late = now, reason
 
     def refuse(self, verdict: Verdict, now: float) -> None:
-        """Record that an update was rejected as faulty."""
-        self.num_refused += 1
-        self.num_resets += verdict.action == "reset"
+        """Record that an update was rejected, and count it if it was faulty."""
+        if verdict.discard_reason is DiscardReason.FAULT:
+            self.num_refused += 1
+            self.num_resets += verdict.action == "reset"
         self.refused = now, f"an update was rejected: {verdict.reason}"
 
     def status(self, state: str, note: str, now: float) -> LearnerStatus:
@@ -193,6 +234,7 @@ class Account:
             tokens_merged=self.tokens_merged,
             tokens_lost=self.tokens_lost,
             tokens_overwritten=sum(self.overwritten.values()),
+            tokens_lost_by_reason=self.tokens_lost_by_reason(),
             restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
@@ -303,6 +345,8 @@ class Ledger:
         for learner_id, reached in later.accounts.items():
             account = self.accounts.setdefault(learner_id, Account(learner_id, num_learners=int(learner_id != RETIRED)))
             account.incarnation, account.num_resumes = reached.incarnation, reached.num_resumes
+            account.discarded, account.end_reasons = dict(reached.discarded), dict(reached.end_reasons)
+            account.overwritten = dict(reached.overwritten)
             for process, trained in reached.trained.items():
                 undone = reached.merged.get(process, 0.0) - account.merged.get(process, 0.0)
                 account.trained[process] = round(trained - undone)
