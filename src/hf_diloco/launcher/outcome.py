@@ -13,6 +13,7 @@ from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
 
@@ -47,10 +48,13 @@ class RunResult:
 
 
 def progress_lines(result: RunResult, status: Status, seconds: float) -> list[str]:
-    """Describe how far the run got, how much it trained and how long this launch took."""
+    """Describe how far the run got, how much it trained and how long it took.
+
+    ``seconds`` is the duration of this launch, which is shown if no learner has joined the run.
+    """
     ending = "has finished" if result.finished else "stopped early"
-    elapsed = datetime.timedelta(seconds=round(seconds))
-    lines = [f"The run {ending} after {elapsed}: global {steps(status)}"]
+    elapsed = datetime.timedelta(seconds=round(status.run_seconds or seconds))
+    lines = [f"The run {ending} after {elapsed}: global {steps(status)}", *left_out_lines(status)]
     if not status.merges:
         return lines
     trained = f"Trained on {count(status.tokens.merged)} tokens"
@@ -59,6 +63,7 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     if status.training_loss is not None:
         trained += f"; last training loss {loss(status.training_loss)}"
     lines += filter(None, [trained, saved_loss_line(status), tokens_line(status), *time_lines(status)])
+    lines += payoff_lines(status)
     return [*lines, f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"]
 
 
@@ -79,6 +84,9 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     if status.overlap and status.overlap.unexplained:
         lines.append(status.overlap.warning())
     lines += waste_warnings(status)
+    lines += quality_warnings(status)
+    if left_out_lines(status):
+        lines.append("The model lacks the data that was left out. To train on it, extend the run with its learners.")
     if not result.finished:
         return lines
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]

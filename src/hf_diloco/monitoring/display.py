@@ -21,7 +21,6 @@ from hf_diloco.monitoring.formatting import (
     coverage_lines,
     departed_line,
     evaluation_line,
-    few_merges,
     merges_line,
     mirror_line,
     network_line,
@@ -85,8 +84,6 @@ class Display:
         self.update(status, now=True)
         if self._live:
             self._live.stop()
-        if warning := few_merges(as_status(status)):
-            self.message(warning, "yellow")
 
     def update(self, status: StatusLike, *, now: bool = False) -> None:
         """Show the status if it has changed. Plain-text output is brief and rate-limited unless ``now`` is set."""

@@ -15,12 +15,12 @@ from rich.filesize import decimal
 
 from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.storage.status_file import OVER, LearnerStatus, Status, StatusLike, as_status
+from hf_diloco.syncer.status.findings import few_merges as few_merges
 
 _MAX_NAMES = 4
 _MAX_COLUMNS = 120
 _MAX_HOST_COLUMNS = 12
 MISSING = "-"
-_MIN_MERGES = 3  # per fragment; with fewer, a second learner does not help
 _BARS = "▁▂▃▄▅▆▇█"
 # With a preset, "auto" restores the format of the preset.
 SMALLER_FORMAT_REMEDY = "resume with --wire-format auto (int2 if the run has a preset)"
@@ -170,20 +170,6 @@ def departed_line(status: Status) -> str:
 def waste_lines(status: Status) -> list[str]:
     """Say why machines are wasted. Once the run is over, its summary does."""
     return [] if status.state in OVER else [word(warning, 400) for warning in waste_warnings(status)]
-
-
-def few_merges(status: Status) -> str:
-    """Return a warning if a finished run merged too rarely to benefit from several learners."""
-    if status.state != "finished" or not status.merges or not status.num_fragments:
-        return ""
-    if (status.mean_participants or 0) <= 1 or status.merges >= _MIN_MERGES * status.num_fragments:
-        return ""
-    if any(learner.updates_refused for learner in status.learners):
-        return "The syncer rejected updates. Check the learners' logs for a NaN or infinite loss."
-    return (
-        f"Each fragment was merged only {status.merges / status.num_fragments:.1f} times, too rarely to benefit from "
-        "several learners. Train longer or lower --sync-every."
-    )
 
 
 def network_line(status: Status) -> str:

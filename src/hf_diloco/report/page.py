@@ -40,14 +40,15 @@ def page(timeline: Timeline, title: str) -> str:
     began = datetime.datetime.fromtimestamp(timeline.began_at or 0, datetime.timezone.utc)
     when = f"· started {began:%Y-%m-%d %H:%M} UTC" if timeline.began_at else "· simulated"
     of_total = f" of {timeline.total_steps:,}" if timeline.total_steps else ""
-    uptime = f" (the last syncer ran for {clock(timeline.syncer_seconds)})" if timeline.syncer_seconds else ""
     ranked = sorted(timeline.incidents, key=lambda one: -round(one.tokens_lost))
     figures = [f"<section>{_figure(figure)}</section>" for figure in charts.details(timeline)]
     return Template(files(__package__).joinpath("page.html").read_text(encoding="utf-8")).substitute(
         title=escape(title),
         headline=f"{_plural(len(learner_ids), 'learner')}, {_plural(faults, 'fault')}, one model",
         subtitle=f"{escape(title)} · {state} at step {min(timeline.outer_step, timeline.total_steps or math.inf):,}"
-        f"{of_total} · trained for {clock(timeline.end)}{uptime} {when}",
+        f"{of_total} · trained for {clock(timeline.run_seconds or timeline.end)} {when}",
+        warnings="".join(f'<p class="largest"><b>{escape(line)}</b></p>' for line in timeline.warnings),
+        payoff="".join(f"<p>{escape(line)}.</p>" for line in timeline.payoff),
         largest_loss=_largest_loss(ranked),
         numbers="".join(f"<section><b>{value}</b><p>{name}</p></section>" for name, value in numbers.items()),
         timeline=f"<script>{get_plotlyjs()}</script>{_figure(charts.overview(timeline))}",

@@ -18,6 +18,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.storage import events
 from hf_diloco.storage.status_file import BetterModel, Status, Tokens
 from hf_diloco.syncer.status.accounting import Ledger
+from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
@@ -153,6 +154,9 @@ class Timeline:
     better_model: BetterModel | None = None  # likewise
     syncer_seconds: float | None = None  # the uptime of the last syncer process, from the status
     _overwrites: bool = False  # the run has on_arrival="overwrite"
+    run_seconds: float | None = None  # until the model was written, from the status
+    warnings: list[str] = field(default_factory=list)  # about the model, from the status
+    payoff: list[str] = field(default_factory=list)  # likewise
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> Timeline:
         """Populate the timeline from tape events, given in chronological order."""
@@ -204,6 +208,9 @@ class Timeline:
         self.training_loss = status.training_loss
         self.saved_model_loss, self.better_model = status.saved_model_loss, status.better_model
         self.syncer_seconds = status.seconds
+        self.run_seconds = status.run_seconds
+        self.warnings = [*left_out_lines(status), *quality_warnings(status)]
+        self.payoff = payoff_lines(status)
         self._list_other_losses(status)
 
     def _list_other_losses(self, status: Status) -> None:

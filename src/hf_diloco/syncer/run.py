@@ -416,7 +416,7 @@ class RunCoordinator:
                 reason=progress.discard_reason.value,
             )
             self._tape.record(event)
-        account.report(progress)
+        account.report(progress, self.rounds.members[learner_id].throughput.tokens_per_second)
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
         if not 0 <= message.fragment_index < len(self.rounds.current):

@@ -45,6 +45,7 @@ from hf_diloco.syncer.shards.capacity import check_capacity, check_resharding
 from hf_diloco.syncer.shards.remote import RemoteShards
 from hf_diloco.syncer.status.bottleneck import ProcessLoad
 from hf_diloco.syncer.status.builder import SyncerProcess, build_status
+from hf_diloco.syncer.status.run_clock import RunClock
 from hf_diloco.syncer.suspension import Suspension
 
 logger = logging.getLogger(__name__)
@@ -112,6 +113,7 @@ class Syncer:
         self._final_status = previous_status if awaits_extension else None
         # A syncer that keeps dying and being restarted must not look like progress.
         self._earlier_merge_at = self._start - (previous_status.seconds_since_merge or 0.0)
+        self._run_clock = RunClock(None if saved is None else previous_status.run_seconds)
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
@@ -286,6 +288,7 @@ class Syncer:
         )
         self._serve(lambda: export.done() or self._is_over())
         wait([export])
+        self._run_clock.stop(time.monotonic())
         if notice := export.result():
             self._tape.warn(notice)
 
@@ -396,6 +399,8 @@ class Syncer:
             # A learner that was running may read the new settings of the run when it restarts.
             self._reject(learner_id, admission.rejection_reason, is_final=not hello.held)
         else:
+            if self._run.rounds.phase is not RunPhase.FINISHED:
+                self._run_clock.start(time.monotonic())
             self._run.join(learner_id, hello, admission)
 
     def _check_capacity(self, learner_id: int, hello: ms.Hello) -> None:
@@ -487,6 +492,7 @@ class Syncer:
             mirror=self.mirror,
             resumption=self._resumption,
             uptime_seconds=now - self._start,
+            run_clock=self._run_clock,
             earlier_merge_at=self._earlier_merge_at,
             cpu_load=self._load.measure(now),
             unavailable_shards=[] if self._shards is None else self._shards.unavailable,

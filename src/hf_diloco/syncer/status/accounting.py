@@ -78,6 +78,9 @@ class Account:
     discarded: dict[str, int] = field(default_factory=dict)
     # By process, why the tokens that it held are lost. A process without an entry was interrupted.
     end_reasons: dict[str, str] = field(default_factory=dict)
+    # The tokens that were trained at a measured speed, and the time that they took without pauses.
+    num_timed_tokens: int = 0
+    timed_seconds: float = 0.0
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -117,7 +120,12 @@ class Account:
         """Record that a process has trained on at least this many tokens."""
         self.trained[process] = max(self.trained.get(process, 0), num_tokens)
 
-    def report(self, progress: Progress) -> None:
+    def report(self, progress: Progress, tokens_per_second: float | None = None) -> None:
+        """Count a report of the latest process, given its recent speed if that is known."""
+        if tokens_per_second:
+            num_new_tokens = max(progress.tokens - self.trained.get(self.incarnation, 0), 0)
+            self.num_timed_tokens += num_new_tokens
+            self.timed_seconds += num_new_tokens / tokens_per_second
         self.count_trained(self.incarnation, progress.tokens)
         if (num_discarded := progress.tokens_overwritten - self.overwritten.get(self.incarnation, 0)) > 0:
             reason = progress.discard_reason.value
@@ -239,6 +247,7 @@ class Account:
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,
+            mean_tokens_per_second=self.num_timed_tokens / self.timed_seconds if self.timed_seconds else None,
             starting_seconds=starting,
             training_seconds=training,
             finishing_seconds=finishing,

@@ -21,6 +21,7 @@ from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.status.accounting import Ledger
+from hf_diloco.syncer.status.run_clock import RunClock
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +33,7 @@ class SyncerProcess:
     mirror: Mirror
     resumption: Resumption
     uptime_seconds: float
+    run_clock: RunClock
     earlier_merge_at: float  # the last merge of a syncer that died, or else the start of this one
     cpu_load: float
     unavailable_shards: list[int]
@@ -50,6 +52,7 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status.version = hf_diloco.__version__
     status.address = process.links.address
     status.seconds = round(process.uptime_seconds, 1)
+    status.run_seconds = process.run_clock.read(now, status.learners)
     status.syncer_restarts = process.resumption.num_restarts
     status.sync_every = config.sync_every
     status.num_shards = config.num_shards or config.expected_learners
@@ -99,6 +102,7 @@ def _from_checkpoint(saved: SavedRun, history: History, now: float) -> Status:
     status = ledger.status({}, now)
     status.tokens_planned = ledger.tokens_planned(saved.run_spec)
     status.tokens_undone = history.ancestry.tokens_undone
+    status.total_epochs = saved.run_spec.num_epochs
     status.total_steps = saved.run_spec.last_step
     step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
     if history.final:
@@ -114,6 +118,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.state = _state_name(run)
     status.outer_step = run.outer_step
     status.progress = run.progress.share(now)
+    status.total_epochs = run.run_spec.num_epochs
     status.total_steps = run.run_spec.last_step
     progress_per_second = run.ledger.rate("progress", status.progress, now)
     if progress_per_second is not None and progress_per_second > 0:

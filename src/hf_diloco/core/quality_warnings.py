@@ -1,0 +1,28 @@
+"""Warnings that several learners give a worse model than one machine, for a run that has ended or is planned."""
+
+from __future__ import annotations
+
+MIN_MERGES_PER_FRAGMENT = 3
+MAX_BATCH_GROWTH = 4
+
+
+def few_merges_warning(num_merges_per_fragment: float, *, is_planned: bool = False) -> str:
+    """Return a warning if a run of several learners merges too rarely, and otherwise an empty string."""
+    if num_merges_per_fragment >= MIN_MERGES_PER_FRAGMENT:
+        return ""
+    verb = "would be" if is_planned else "was"
+    return (
+        f"Each fragment {verb} merged only {num_merges_per_fragment:.1f} times, too rarely to benefit from several "
+        "learners. Train longer, or lower --sync-every if the links allow it."
+    )
+
+
+def large_batch_warning(batch_growth: float | None, *, is_planned: bool = False) -> str:
+    """Return a warning if the combined batch is a large multiple of the recipe's, and otherwise an empty string."""
+    if batch_growth is None or round(batch_growth, 1) <= MAX_BATCH_GROWTH:
+        return ""
+    verb = "would be" if is_planned else "was"
+    return (
+        f"The combined batch {verb} {batch_growth:.1f} times the recipe's, so expect a worse model. Use fewer learners, "
+        "or a smaller device batch with more gradient accumulation, which --recipe-learners divides."
+    )

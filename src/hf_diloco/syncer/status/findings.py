@@ -1,0 +1,74 @@
+"""Says whether a run paid off. The summary and the report both show these lines."""
+
+from __future__ import annotations
+
+import datetime
+
+from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning
+from hf_diloco.storage.status_file import Status
+
+_MAX_LEARNERS = 8
+
+
+def left_out_lines(status: Status) -> list[str]:
+    """Name the datasets that a finished run of several has not trained on, or not for the epochs that it was given."""
+    if status.state != "finished" or len(status.coverage) < 2:
+        return []
+    lines = []
+    for dataset in sorted(status.coverage, key=lambda one: one.learner_ids):
+        readers = f"learner{'s' * (len(dataset.learner_ids) > 1)} {', '.join(map(str, dataset.learner_ids))}"
+        if not dataset.num_trained:
+            lines.append(f"The dataset of {readers} was left out: none of its examples were merged.")
+        elif status.total_epochs and dataset.num_unread:
+            counts = f"{dataset.num_unread:,} of {dataset.num_unread + dataset.num_trained:,}"
+            lines.append(f"Part of the dataset of {readers} was left out: {counts} examples were not merged.")
+    return lines
+
+
+def payoff_lines(status: Status) -> list[str]:
+    """Give each learner's share of the merged work, and compare the run's time with that of the fastest alone."""
+    if len(status.learners) + status.departed_learners < 2 or not status.tokens.merged:
+        return []
+    return [line for line in (_shares_line(status), _time_line(status)) if line]
+
+
+def _shares_line(status: Status) -> str:
+    total = status.tokens.merged
+    largest = sorted(status.learners, key=lambda row: -row.tokens_merged)[:_MAX_LEARNERS]
+    largest.sort(key=lambda row: row.learner_id)
+    shares = [f"{row.tokens_merged / total:.0%} ({row.learner_id})" for row in largest]
+    if num_others := len(status.learners) + status.departed_learners - len(largest):
+        num_tokens = total - sum(row.tokens_merged for row in largest)
+        shares.append(f"{num_tokens / total:.0%} ({num_others:,} more)")
+    return f"Merged work by learner: {', '.join(shares)}"
+
+
+def _time_line(status: Status) -> str:
+    fastest = max(status.learners, key=lambda row: row.mean_tokens_per_second or 0.0, default=None)
+    if fastest is None or not fastest.mean_tokens_per_second or not status.run_seconds:
+        return ""
+    taken = datetime.timedelta(seconds=round(status.run_seconds))
+    alone = datetime.timedelta(seconds=round(status.tokens.merged / fastest.mean_tokens_per_second))
+    return (
+        f"The run took {taken}; the fastest learner ({fastest.learner_id}) alone would need about {alone}, "
+        "plus evaluations and saving"
+    )
+
+
+def quality_warnings(status: Status) -> list[str]:
+    """Say why the model may be worse than that of the recipe."""
+    return [warning for warning in (few_merges(status), large_batch_warning(status.batch_growth)) if warning]
+
+
+def few_merges(status: Status) -> str:
+    """Return a warning if a finished run merged too rarely to benefit from several learners."""
+    if status.state != "finished" or not status.merges or not status.num_fragments:
+        return ""
+    # Learners on slow links may take turns, so that each merge has one participant.
+    num_merged_learners = sum(row.tokens_merged > 0 for row in status.learners)
+    if max(status.mean_participants or 0, num_merged_learners) <= 1:
+        return ""
+    warning = few_merges_warning(status.merges / status.num_fragments)
+    if warning and any(learner.updates_refused for learner in status.learners):
+        return "The syncer rejected updates. Check the learners' logs for a NaN or infinite loss."
+    return warning

@@ -1,0 +1,42 @@
+"""Measures how long a run has taken, over all of its launches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from hf_diloco.storage.status_file import LearnerStatus
+
+
+class RunClock:
+    """Runs from the first learner of each launch until the model is written.
+
+    Args:
+        earlier_seconds: The time in the last status of the previous syncer.
+    """
+
+    def __init__(self, earlier_seconds: float | None) -> None:
+        self._seconds = earlier_seconds or 0.0
+        self._read_at: float | None = None  # while it runs
+        self._has_stopped = False
+
+    def start(self, now: float) -> None:
+        """Record that a learner has joined in order to train."""
+        if self._read_at is None and not self._has_stopped:
+            self._read_at = now
+
+    def stop(self, now: float) -> None:
+        """Record that the model is written."""
+        self.read(now, ())
+        self._read_at, self._has_stopped = None, True
+
+    def read(self, now: float, learners: Iterable[LearnerStatus]) -> float | None:
+        """Return the run's time in seconds, or ``None`` if it has not begun.
+
+        It is at least the time that any learner has trained. That covers the outages of the syncer, and a run that has
+        no previous status because it was restored or branched.
+        """
+        if self._read_at is not None:
+            trained_seconds = max((row.training_seconds or 0.0 for row in learners), default=0.0)
+            self._seconds = max(self._seconds + now - self._read_at, trained_seconds)
+            self._read_at = now
+        return round(self._seconds, 1) or None
