@@ -221,6 +221,7 @@ class Evaluation(Event, kw_only=True, tag="evaluation"):
     outer_step: int
     loss: float
     score: float  # selects the best evaluation; lower is better
+    digests: tuple[str, ...] = ()  # see `messages.Evaluated`
 
 
 class Late(Event, kw_only=True, tag="late"):

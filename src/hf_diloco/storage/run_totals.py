@@ -13,6 +13,7 @@ class Evaluation(NamedTuple):
     outer_step: int
     loss: float
     score: float  # selects the best evaluation; lower is better
+    digests: tuple[str, ...] = ()  # of the fragments, if the model was saved at the end or at a stop
 
 
 def lowest_loss(evaluations: Iterable[Evaluation]) -> Evaluation | None:

@@ -401,7 +401,7 @@ class History:
                 case events.Training():
                     self.training = event
                 case events.Evaluation():
-                    self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score))
+                    self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score, event.digests))
                 case events.Recovered():  # drop merges newer than the recovered versions
                     adopted = [fragment.adopted for fragment in event.fragments]
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]

@@ -89,6 +89,6 @@ class EvaluationSchedule:
             )
             return
         logger.info("[syncer · step %d] Evaluation loss: %.4f", message.outer_step, message.loss)
-        evaluation = Evaluation(message.outer_step, message.loss, message.score)
+        evaluation = Evaluation(message.outer_step, message.loss, message.score, message.digests)
         self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()))
         self._ledger.evaluations.append(evaluation)

@@ -100,5 +100,6 @@ class FinalEvaluation:
             self._learner_id, self._stage = None, _Stage.ASKED
 
     def loss_of(self, digests: Sequence[str]) -> float | None:
-        """Return the loss of the model whose fragments have these digests, if it was measured."""
-        return self.result.loss if self.result is not None and list(self.result.digests) == list(digests) else None
+        """Return the loss of the model whose fragments have these digests, if it was measured in any launch."""
+        latest = self._ledger.evaluations[-1] if self._ledger.evaluations else None
+        return latest.loss if latest is not None and list(latest.digests) == list(digests) else None
