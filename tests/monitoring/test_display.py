@@ -140,25 +140,6 @@ def test_terminal_shows_table(tmp_path):
     assert "hello [bold]" in file.getvalue()
 
 
-@pytest.mark.parametrize(("merges", "participants", "warns"), [(60, 1.9, True), (72, 1.9, False), (60, 1.0, False)])
-def test_warns_if_run_had_few_merges(merges, participants, warns):
-    file = io.StringIO()
-    status = {**STATUS, "merges": merges, "num_fragments": 24, "mean_participants": participants}
-    display = Display(Console(file=file))
-    display.end({**status, "state": "stopped"})
-    assert "Each fragment" not in file.getvalue()
-    display.end({**status, "state": "finished"})
-    assert ("Each fragment was merged only 2.5 times" in file.getvalue()) is warns
-
-
-def test_few_merges_warning_mentions_rejected_updates():
-    file = io.StringIO()
-    status = {**STATUS, "state": "finished", "merges": 9, "num_fragments": 24, "mean_participants": 1.9}
-    Display(Console(file=file)).end({**status, "learners": [{"learner_id": 0, "state": "left", "updates_refused": 40}]})
-    assert "rejected updates 40" in file.getvalue()
-    assert "NaN or infinite loss" in file.getvalue()
-
-
 def test_exit_codes_have_readable_descriptions():
     assert [meaning(code) for code in (0, 1, 137, 255)] == [
         "exit code 0", "exit code 1", "killed by SIGKILL", "exit code 255",
@@ -244,15 +225,16 @@ def test_rows_that_a_narrower_terminal_has_wrapped_are_erased(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("history", "cause"),
+    ("reasons", "cause"),
     [
-        ({"tokens_overwritten": 800}, "merged fragments replaced"),
-        ({"tokens_overwritten": 100}, "learners were evicted"),
-        ({"tokens_overwritten": 800, "resets": 2}, "faulty learners were reset"),
+        ({"stale": 800, "evicted": 100}, "updates kept missing their merges"),
+        ({"stale": 100, "evicted": 800}, "learners were evicted"),
+        ({"fault": 800, "evicted": 100}, "faulty learners were reset"),
     ],
 )
-def test_losses_of_an_evicted_learner_are_blamed_on_their_cause(history, cause):
-    evicted = {"learner_id": 1, "evicted": True, "tokens_trained": 900, "tokens_lost": 900, **history}
+def test_losses_of_an_evicted_learner_are_blamed_on_their_cause(reasons, cause):
+    evicted = {"learner_id": 1, "evicted": True, "tokens_trained": 900, "tokens_lost": 900}
+    evicted["tokens_lost_by_reason"] = reasons
     text = " ".join(rendered({**STATUS, "sync_every": 24, "learners": [STATUS["learners"][0], evicted]}).split())
     assert f"mostly because {cause}" in text
     assert "Learner 1 lost the most." in text

@@ -121,6 +121,19 @@ def test_tokens_that_a_reset_discards_are_not_blamed_on_the_link():
     assert (incident.what, incident.tokens_lost) == ("sent an invalid update", 4000)
 
 
+def test_discarded_steps_are_listed_by_their_recorded_reasons():
+    refusal = {"kind": "refusal", "seconds": 49, "reason": "long apart", "update_id": "slow/1", "start_over": True}
+    _, *incidents = with_learner_3(
+        refusal | {"discard_reason": "apart"},
+        discarded(50, 4000) | {"reason": "apart"},
+        discarded(51, 4500) | {"reason": "unsteady_link"},
+    ).incidents
+    assert [(one.what, one.reason, one.tokens_lost) for one in incidents] == [
+        ("discarded steps", "long apart", 4000),
+        ("discarded steps", "connections kept breaking before an update arrived", 500),
+    ]
+
+
 def test_learning_rates_are_drawn_if_the_tape_has_them():
     tape = list(lines(2, 5))
     assert len(details(Timeline().read(tape))) == 4

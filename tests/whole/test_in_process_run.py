@@ -193,6 +193,7 @@ def test_diverged_learner_resets_to_the_global_model(tmp_path: Path, factor: flo
     assert row["updates_refused"] == len(refusals)
     assert row["resets"] == len(world.tape("reset")) == 1
     assert row["tokens_overwritten"] > 0
+    assert row["tokens_lost_by_reason"]["fault"] > 0
     last_refusal = refusals[-1]["seconds"]
     later = [line for line in world.tape("round") if line["seconds"] > last_refusal]
     assert any(who["learner_id"] == 1 for line in later for who in line["participants"]), "it was never merged again"

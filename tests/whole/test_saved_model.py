@@ -17,6 +17,7 @@ from hf_diloco.report.page import page
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.status.accounting import Ledger
 
 pytestmark = pytest.mark.fast
@@ -66,6 +67,7 @@ def test_printed_command_exports_the_model_from_before_a_harmful_ending(tmp_path
     assert saved_loss_line(status) == "Evaluation loss of the saved model: 2.0300"
     assert "<b>2.0300</b><p>evaluation loss of the saved model" in report_of(directory)
     assert len(time_lines(status)) == 1
+    assert status.run_seconds > 0
     warning, advice = better_model_lines(status, directory.path)
     assert "whose loss was 2.0000" in warning
     source, target, _, step = shlex.split(advice.partition("hf-diloco export")[2])
@@ -74,6 +76,18 @@ def test_printed_command_exports_the_model_from_before_a_harmful_ending(tmp_path
     trained = [name for name, parameter in make_model().named_parameters() if parameter.requires_grad]
     assert trained
     assert all(torch.allclose(saved[name], earlier[name] + 1, atol=0.01) for name in trained)
+
+
+def test_loss_and_time_survive_launches_without_training(tmp_path):
+    before = end_after_one_evaluation(tmp_path, final_loss=2.01, stops=True).load_status()
+    # The first launch finds the evaluation on the tape, and the second in the checkpoint.
+    for _ in range(2):
+        world = World(tmp_path, num_fragments=1, eval_every=1)
+        wait_until(lambda world=world: world.syncer.phase is Phase.RUNNING, "the resume")
+        world.syncer.stop()
+        world.join()
+        status = world.directory.load_status()
+        assert (status.saved_model_loss, status.run_seconds) == (2.01, before.run_seconds)
 
 
 def test_small_rise_is_no_warning(tmp_path):

@@ -23,6 +23,6 @@ def large_batch_warning(batch_growth: float | None, *, is_planned: bool = False)
         return ""
     verb = "would be" if is_planned else "was"
     return (
-        f"The combined batch {verb} {batch_growth:.1f} times the recipe's, so expect a worse model. Use fewer learners, "
-        "or a smaller device batch with more gradient accumulation, which --recipe-learners divides."
+        f"The combined batch {verb} {batch_growth:.1f} times the recipe's, so expect a worse model. Use fewer "
+        "learners, or a smaller device batch with more gradient accumulation, which --recipe-learners divides."
     )

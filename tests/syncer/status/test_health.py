@@ -106,11 +106,19 @@ def test_learners_with_nothing_to_merge_or_with_faults_miss_no_merge(tmp_path, c
 
 
 @pytest.mark.parametrize(
-    ("counts", "remedy"),
-    [({"restarts": 9}, "SIGTERM"), ({"resets": 2}, "faulty"), ({"tokens_overwritten": 400}, "--on-arrival carry")],
+    ("reasons", "remedy"),
+    [
+        ({"interrupted": 300, "fault": 100}, "SIGTERM"),
+        ({"fault": 400}, "faulty"),
+        ({"overwritten": 400}, "--on-arrival carry"),
+        ({"apart": 400}, "no fault of the machine"),
+        ({"slow_link": 400}, "faster link"),
+        ({}, "not recorded"),
+        ({"of a later release": 400}, "not recorded"),
+    ],
 )
-def test_lost_tokens_are_explained_but_pending_ones_are_not(counts, remedy):
-    learner = LearnerStatus(tokens_trained=2000, tokens_merged=600, tokens_lost=400, **counts)
+def test_lost_tokens_are_explained_but_pending_ones_are_not(reasons, remedy):
+    learner = LearnerStatus(tokens_trained=2000, tokens_merged=600, tokens_lost=400, tokens_lost_by_reason=reasons)
     status = Status(state="training", outer_step=100, sync_every=24, learners=[learner])
     (line,) = shown(status)
     assert line.startswith("Only 60% of the trained tokens")

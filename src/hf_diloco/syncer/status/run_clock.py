@@ -39,4 +39,4 @@ class RunClock:
             trained_seconds = max((row.training_seconds or 0.0 for row in learners), default=0.0)
             self._seconds = max(self._seconds + now - self._read_at, trained_seconds)
             self._read_at = now
-        return round(self._seconds, 1) or None
+        return round(self._seconds, 3) or None

@@ -1,0 +1,102 @@
+"""Tests for the lines that tell the user whether a run paid off."""
+
+from html import escape
+
+import pytest
+from tapes import lines
+
+from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
+from hf_diloco.report.page import page
+from hf_diloco.report.timeline import Timeline
+from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines
+from hf_diloco.syncer.status.run_clock import RunClock
+
+pytestmark = pytest.mark.fast
+
+FINISHED = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
+
+
+def status_of(merged=(1000, 3000), **changes):
+    rows = [
+        LearnerStatus(learner_id=who, tokens_trained=tokens, tokens_merged=tokens, mean_tokens_per_second=tokens / 150)
+        for who, tokens in enumerate(merged)
+    ]
+    values = {"state": "finished", "merges": 72, "num_fragments": 24, "run_seconds": 160.0, "learners": rows}
+    return Status(**values | changes)
+
+
+def two_datasets(num_trained):
+    own = Coverage(dataset="b", learner_ids=(1,), num_trained=num_trained, num_unread=2000 - num_trained)
+    return Coverage(dataset="a", learner_ids=(0,), num_trained=500, num_unread=0), own
+
+
+def test_summary_and_report_begin_with_what_was_left_out_and_agree_on_the_payoff():
+    status = status_of(coverage=two_datasets(0), batch_growth=8.0)
+    summary = progress_lines(FINISHED, status, seconds=20)
+    assert summary[0].startswith("The run has finished after 0:02:40")
+    assert summary[1] == "The dataset of learner 1 was left out: none of its examples were merged."
+    assert summary[3:5] == [
+        "Merged work by learner: 25% (0), 75% (1)",
+        "The run took 0:02:40; the fastest learner (1) alone would need about 0:03:20, plus evaluations and saving",
+    ]
+    timeline = Timeline().read(lines(2, 5))
+    timeline.use_totals_of(status)
+    top = page(timeline, "run").partition('<div class="numbers">')[0]
+    for text in ("trained for 0:02:40", summary[1], *summary[3:5], "8.0 times the recipe's"):
+        assert escape(text) in top
+
+
+def test_unread_examples_are_left_out_only_in_a_finished_run_by_epochs():
+    (line,) = left_out_lines(status_of(coverage=two_datasets(1500), total_epochs=1))
+    assert line == "Part of the dataset of learner 1 was left out: 500 of 2,000 examples were not merged."
+    assert not left_out_lines(status_of(coverage=two_datasets(2000), total_epochs=1))
+    assert not left_out_lines(status_of(coverage=two_datasets(1500), total_epochs=1, state="stopped"))
+    assert not left_out_lines(status_of(coverage=two_datasets(1500)))
+
+
+def test_payoff_of_one_learner_of_many_and_of_an_earlier_release():
+    assert payoff_lines(status_of([1000])) == []
+    assert payoff_lines(status_of([1000] * 100))[0].endswith("1% (7), 92% (92 more)")
+    assert payoff_lines(status_of([1000, 0], run_seconds=None)) == ["Merged work by learner: 100% (0), 0% (1)"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"merges": 60}, ["Each fragment was merged only 2.5 times"]),
+        ({"merges": 72}, []),
+        ({"merges": 60, "merged": [1000]}, []),
+        ({"merges": 60, "state": "stopped"}, []),
+        ({"batch_growth": 4.1}, ["The combined batch was 4.1 times the recipe's"]),
+        ({"batch_growth": 4.0}, []),
+    ],
+)
+def test_summary_warns_of_few_merges_and_of_a_large_batch(changes, expected):
+    assert [line.partition(",")[0] for line in caveats(FINISHED, status_of(**changes), [])] == expected
+
+
+def test_few_merges_warning_mentions_rejected_updates():
+    status = status_of(merges=9)
+    status.learners[0].updates_refused = 40
+    (warning,) = caveats(FINISHED, status, [])
+    assert "NaN or infinite loss" in warning
+
+
+def test_clock_adds_the_time_from_the_first_learner_to_the_written_model():
+    clock = RunClock(earlier_seconds=100)
+    assert clock.read(500, []) == 100
+    clock.start(600)
+    clock.start(610)
+    clock.stop(650)
+    clock.start(660)
+    assert clock.read(700, []) == 150
+
+
+def test_clock_includes_training_without_a_syncer():
+    clock = RunClock(earlier_seconds=None)
+    assert clock.read(0, []) is None
+    clock.start(0)
+    learners = [LearnerStatus(training_seconds=300)]
+    assert (clock.read(1, learners), clock.read(21, learners)) == (300, 320)
