@@ -62,11 +62,12 @@ def test_only_the_default_rule_clips_the_working_learners_together(settings, exp
     assert apply(schedules).num_clipped_together == expected
 
 
-@pytest.mark.parametrize("expected_learners", [1, 2])
-def test_given_number_of_learners_fixes_the_weight_decay(expected_learners):
-    members, schedules = start(expected_learners=expected_learners, merge="rda")
+@pytest.mark.parametrize(("expected_learners", "decay_factor"), [(1, 1.0), (2, 0.5**0.5), (16, 0.25)])
+def test_given_number_of_learners_fixes_the_weight_decay(expected_learners, decay_factor):
+    members, schedules = start(expected_learners=expected_learners, merge="rda", weight_decay_exponent=0.5)
     add_learners(members, 1, 1, 1, 1)
     assert schedules.review(0, at(0.0), 0.0) is None
+    assert apply(schedules, 0.1).decay_factor == pytest.approx(decay_factor), "the four that work would give 0.5"
 
 
 def test_progress_is_sent_only_if_the_learner_would_mispredict_it():

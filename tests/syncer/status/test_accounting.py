@@ -109,7 +109,13 @@ def test_token_counts_are_restored_from_recorded_merges():
 
 def test_token_rate_excludes_tokens_before_first_report():
     rate = Rate()
-    assert [rate.of(total, now) for now, total in ((0, 80), (5, 80), (10, 300), (15, 310))] == [None, 0, None, 2]
+    restored, first_report = 80, 300
+    assert rate.of(restored, now=0) is None, "one sample gives no rate"
+    assert rate.of(restored, now=5) == 0
+    # The first report includes what the learner trained while the syncer was down, so the measurement starts again.
+    assert rate.of(first_report, now=10) is None
+    assert rate.of(first_report + 10, now=15) == 10 / 5
+    assert rate.of(first_report + 60, now=20) == 60 / 10, "later reports extend the measurement"
 
 
 def test_resume_after_a_graceful_stop_is_not_a_restart():
