@@ -18,6 +18,7 @@ from processes import TWO_RANKS, Run
 
 from hf_diloco.algorithm.codec import encoded_size
 from hf_diloco.cli.export import export
+from hf_diloco.protocol.syncer.link_policy import allows_lagging
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import SavedRun, latest_run
 
@@ -32,10 +33,17 @@ pytestmark = [
 def train(start_run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Train a model with two learners and run the checks that apply to every architecture."""
 
-    def run_to_the_end(kind: str, num_processes: int = 1, **options: Any) -> tuple[Run, SavedRun]:
+    def run_to_the_end(
+        kind: str, num_processes: int = 1, *, may_lag: bool = True, **options: Any
+    ) -> tuple[Run, SavedRun]:
         monkeypatch.setenv("HF_DILOCO_NUM_SHARDS", "2")
         # Each merge waits for both learners: on busy cores, a late one could otherwise lose steps.
         settings = {"expected_learners": 2, "min_quorum": 2, "num_fragments": 4, "sync_every": 4}
+        # Busy cores look like a slow link. The run would then choose a coarser format, or let a learner lag and send
+        # it differences whose size depends on their values. A limit on the grace window rules out lagging.
+        settings["wire_format"] = "bf16"
+        if not may_lag:
+            settings["max_grace_seconds"] = 60
         run = start_run(script=Path(train_models.__file__), **settings)
         for learner_id, launcher in enumerate(((), TWO_RANKS if num_processes == 2 else ())):
             run.start_learner(learner_id, launcher=launcher, kind=kind, **options)
@@ -89,7 +97,7 @@ def test_full_model_trains_and_exports(train: Any) -> None:
 def test_adapter_trains_and_exports(train: Any, tmp_path: Path) -> None:
     """Check that only the adapter is transferred and that its export loads with PEFT. One learner has two ranks."""
     model_kinds.save_base(tmp_path / "base")
-    run, saved = train("lora-sft", num_processes=2, base=tmp_path / "base")
+    run, saved = train("lora-sft", num_processes=2, may_lag=False, base=tmp_path / "base")
     model = peft.AutoPeftModelForCausalLM.from_pretrained(run.directory / "model")
     values, found = saved.tensors(), dict(model.named_parameters())
     adapter = {name for name in found if ".lora_" in name or ".modules_to_save." in name}
@@ -105,6 +113,7 @@ def test_adapter_trains_and_exports(train: Any, tmp_path: Path) -> None:
 
 def check_bytes(run: Run, saved: SavedRun) -> None:
     """Check the exact number of bytes sent from the learners to the syncer and back."""
+    assert not allows_lagging(saved.run_spec.config)
     sizes = [fragment.num_parameters for fragment in saved.run_spec.layout.fragments]
     assert sum(sizes) == sum(value.numel() for value in saved.tensors().values())
     tape, status = run.tape(), run.status()
