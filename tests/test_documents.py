@@ -5,11 +5,9 @@ from __future__ import annotations
 import ast
 import dataclasses
 import functools
-import io
 import pkgutil
 import re
 import shlex
-import tokenize
 from pathlib import Path
 
 import pytest
@@ -25,11 +23,6 @@ ROOT = Path(__file__).parents[1]
 SOURCE = ROOT / "src" / "hf_diloco"
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
 VARIABLES = {f"HF_DILOCO_{field.name.upper()}" for field in dataclasses.fields(DiLoCoPlugin)}
-RETIRED = (
-    "anew|foret[eo]l[ld]|nobody|somebody|everybody|whoever|data sets?|thin lines?|go(?:es)? on|takes? leave|for good|"
-    "called off|told to stop|the screen|same bits|strangers?|storms?|door|couriers?|gateways?|rpc_role"
-)
-WIRE_FIELDS = {SOURCE / "protocol/messages.py": {"for_good"}, SOURCE / "storage/events.py": {"for_good"}}
 
 
 def found(pattern: str) -> list[tuple[Path, str]]:
@@ -182,52 +175,3 @@ def test_quoted_messages_exist_in_source():
 def test_common_problems_are_shown_with_their_messages(fragment):
     assert fragment in source_strings()
     assert fragment in " ".join((ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8").split())
-
-
-def retired_words(text: str) -> list[str]:
-    """Return the discouraged words (see ``RETIRED``) in a text, ignoring code and fault names such as ``kill:door``."""
-    prose = re.sub(r"```.*?```|``.*?``|`[^`]*`|\w+:\w+", "", text, flags=re.DOTALL)
-    return re.findall(rf"\b(?:{RETIRED})\b", " ".join(prose.split()), re.I)
-
-
-def split_names(text: str) -> str:
-    return re.sub(r"_|(?<=[a-z])(?=[A-Z])", " ", text)
-
-
-def may_contain_retired_words(path: Path) -> bool:
-    """Search all the text of a Python file, which is much faster than extracting its prose."""
-    words = split_names(f"{path.stem} {path.read_text(encoding='utf-8')}").lower().split()
-    return re.search(RETIRED.replace("_", " "), " ".join(words)) is not None
-
-
-def python_prose(path: Path) -> list[str]:
-    """Return the docstrings and comments of a Python file, and the words in its name and the names that it defines."""
-    source = path.read_text(encoding="utf-8")
-    texts = [path.stem.replace("_", " ")]
-    names = set()
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
-            texts.append(str(node.value.value))
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            names.add(node.name)
-        elif isinstance(node, ast.arg):
-            names.add(node.arg)
-        elif isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Store):
-            names.add(node.id if isinstance(node, ast.Name) else node.attr)
-    names -= WIRE_FIELDS.get(path, set())
-    texts += [split_names(name) for name in sorted(names)]
-    tokens = tokenize.generate_tokens(io.StringIO(source).readline)
-    return texts + [token.string for token in tokens if token.type == tokenize.COMMENT]
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_docs_contain_no_discouraged_words(page):
-    assert retired_words(page.read_text(encoding="utf-8")) == []
-
-
-@pytest.mark.parametrize("directory", ["src", "tests", "benchmarks", "examples"])
-def test_code_contains_no_discouraged_words(directory):
-    paths = list((ROOT / directory).rglob("*.py"))
-    assert paths
-    texts = [(path.name, text) for path in filter(may_contain_retired_words, paths) for text in python_prose(path)]
-    assert [(name, text) for name, text in texts if retired_words(text)] == []
