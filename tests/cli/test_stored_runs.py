@@ -105,7 +105,9 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
     command += ["--syncer-shards", 2] if kind == "interrupted-sharded" else []
     command += ["--run-dir", "run", training_script(release, kind)]
-    process = Process(command, tmp_path / "log", directory=tmp_path, forks=True)
+    # What a run has stored does not depend on the transport, and the direct one needs far fewer processes.
+    environment = {} if release == RELEASES[-1] else {"HF_DILOCO_TRANSPORT": "direct"}
+    process = Process(command, tmp_path / "log", environment, directory=tmp_path, forks=True)
     assert process.wait(800) == 0, process.tail()
 
     (recovered,) = (
