@@ -2,6 +2,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.up-to-date
+LONG_STAMP := .venv/.long-up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
 # pip compiles on one core. Some packages contain files for other versions of Python, which do not compile.
@@ -10,7 +11,7 @@ SUITES := extended direct old-tapes reverts tutorials scripts node frameworks be
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv loader-libraries emulator demo test test-long test-extra test-all wheel docs lint clean
+.PHONY: venv venv-long loader-libraries emulator demo test test-medium test-long test-extra test-all wheel docs lint clean
 .PHONY: $(addprefix suite-,$(SUITES)) $(addprefix test-,$(SUITES))
 
 venv: $(STAMP)
@@ -20,6 +21,13 @@ $(STAMP): pyproject.toml constraints.txt
 	$(RUN) pip install --quiet --upgrade pip
 	$(RUN) pip install --quiet --no-compile -c constraints.txt torch==2.13.0
 	$(RUN) pip install --quiet --no-compile -c constraints.txt -e '.[dev]'
+	$(COMPILE)
+	touch $@
+
+venv-long: $(LONG_STAMP)  ## add the libraries that only the long tests need
+
+$(LONG_STAMP): $(STAMP)
+	$(RUN) pip install --quiet --no-compile -c constraints.txt -e '.[dev,dev-long]'
 	$(COMPILE)
 	touch $@
 
@@ -36,12 +44,13 @@ emulator: $(STAMP)  ## compile the emulated CUDA device now, instead of at its f
 demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minutes on 2 cores
 	$(BIN)/python examples/demo.py
 
-test: $(STAMP)  ## the quick tests
+test: $(STAMP)  ## the unit tests, one real run through each integration, and a few simulation seeds
+	$(RUN) pytest -m quick -n 2 --dist worksteal
+
+test-medium: $(STAMP)  ## all tests except the long ones
 	$(RUN) pytest -m "not long" -n 3 --dist worksteal
 
-test-long: $(STAMP) loader-libraries  ## what is too long for `make test`
-	$(RUN) pip install --quiet --no-compile -c constraints.txt -e '.[dev,dev-long]'
-	$(COMPILE)
+test-long: venv-long loader-libraries  ## what is too long for `make test-medium`
 	$(RUN) pytest -m "long and not alone and not extended" -n 3 --dist worksteal
 	$(RUN) pytest -m "long and alone and not extended"
 
@@ -53,8 +62,7 @@ test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
 test-all: test-long suite-extended
 $(addprefix test-,$(SUITES)): test-%: suite-%
 
-suite-extended: $(STAMP)  ## the long tests for which CI has no time; needs root and Hub models
-	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
+suite-extended: venv-long  ## the long tests for which CI has no time; needs root and Hub models
 	$(RUN) pytest -m extended
 
 suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the direct transport, and chaos on a mixed run
@@ -71,8 +79,7 @@ suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation 
 suite-tutorials: $(STAMP)  ## follow the tutorials through a kill, a resume and a run on two hosts; needs a Hub model
 	$(RUN) pytest tests/examples/check_tutorials.py
 
-suite-scripts: $(STAMP)  ## seven kinds of unedited scripts with Hub models, each with a killed learner
-	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
+suite-scripts: venv-long  ## seven kinds of unedited scripts with Hub models, each with a killed learner
 	$(RUN) pytest -rP --show-capture=stdout tests/dropin/all_scripts.py
 
 suite-node: $(STAMP)  ## a learner with 8 ranks and 32 workers is preempted and resumes; needs a Hub tokenizer
@@ -89,8 +96,7 @@ suite-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
 	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
 	$(RUN) pytest tests/gpu/test_*.py tests/gpu/real_kernels.py tests/gpu/measurements.py
 
-suite-emulated: $(STAMP)  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
-	$(RUN) pip install --quiet -c constraints.txt -e '.[dev,dev-long]'
+suite-emulated: venv-long  ## the GPU tests on an emulated CUDA device; needs g++ and a Hub model
 	$(BIN)/python tests/cuda_emulator -m pytest -n 2 --dist worksteal tests/gpu tests/cuda_emulator/check_safeguards.py
 
 suite-installs: $(STAMP)  ## train with the committed code on conda-forge's Python, the lower bounds and the newest releases

@@ -21,6 +21,7 @@ import hypothesis
 import psutil
 import pytest
 from children import running_children
+from quick import is_quick
 from skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
 from small_disk import SmallDisk
 
@@ -36,10 +37,14 @@ KINDS = {"fast", "distributed", "examples"}
 _LINGER_SECONDS = 30.0  # for the helpers of a killed process to exit on a busy machine
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Check the markers of each test, and add `quick` before ``-m`` selects by it."""
     wrong = []
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
+        if is_quick(item.nodeid, marks):
+            item.add_marker("quick")
         kinds = KINDS & marks
         # a `long` test without processes needs no other marker
         if len(kinds) != 1 and not (not kinds and "long" in marks):

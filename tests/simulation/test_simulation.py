@@ -17,8 +17,15 @@ def simulate(*seeds: str) -> list[tuple[str, str]]:
 
 @pytest.mark.distributed
 def test_runs_survive_random_faults_and_a_seed_repeats_its_schedule():
-    passed = simulate("0:21", "stop/slow", "tokens/returned", "0:3")
-    assert len(passed) == 26
+    passed = simulate("0:3", "stop/slow", "0")
+    assert len(passed) == 5
+    assert passed[-1] == passed[0]
+
+
+@pytest.mark.long
+def test_seeds_repeat_their_schedules_after_many_others():
+    passed = simulate("0:21", "0:3")
+    assert len(passed) == 24
     assert passed[-3:] == passed[:3]
 
 
