@@ -1,7 +1,7 @@
-"""Train a small Llama with two learners and compare the result with single-process training (`make demo`).
+"""Train one recipe on one core and then on two learners, and compare their times and losses (`make demo`).
 
-The model is trained on the source code of Python's standard library. The demo takes under 5 minutes on 2 CPU cores and
-exits with code 1 if any check fails.
+A small Llama is trained on the source code of Python's standard library. The demo takes under 5 minutes on 2 CPU cores.
+It exits with code 1 if any check fails. The times are only shown, because they depend on what else the machine does.
 """
 
 from __future__ import annotations
@@ -18,15 +18,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.storage.tape import read_tape
-
 EXAMPLES = Path(__file__).resolve().parent
 SCRIPT = EXAMPLES / "pretrain_clm.py"
 HF_DILOCO = [sys.executable, "-m", "hf_diloco.cli.main"]
-MIN_MEAN_PARTICIPANTS = 1.8
+MAX_LOSS_RATIO = 1.03
 MIN_MERGED_SHARE = 0.95
-# The learning rate is constant, because a decay to 0 also removes the noise that two learners average out.
-TRAINING = ["--lr_scheduler_type", "constant_with_warmup", "--disable_tqdm", "true"]
+TRAINING = ["--gradient_accumulation_steps", "4", "--disable_tqdm", "true"]
 
 
 class Checks:
@@ -43,21 +40,21 @@ class Checks:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--run-dir", type=Path, help="default: runs/demo-<date-time>")
-    parser.add_argument("--max-steps", type=int, default=800, help="steps of each learner")
+    parser.add_argument("--max-steps", type=int, default=300, help="steps of the recipe")
     arguments = parser.parse_args()
     now = datetime.datetime.now().strftime("%Y-%m-%d_%H-%M-%S")
     run_dir = arguments.run_dir or Path("runs") / f"demo-{now}"
     started = time.monotonic()
     training = ["--max_steps", str(arguments.max_steps), *TRAINING]
 
-    print("== One learner alone ==", flush=True)
+    print("== The recipe on one core ==", flush=True)
     alone_dir = run_dir.with_name(run_dir.name + "-alone")
     if code := train_alone([*training, "--output_dir", str(alone_dir)], alone_dir):
-        print(f"the run of one learner alone failed with exit code {code}; see {alone_dir / 'train.log'}")
+        print(f"the run on one core failed with exit code {code}; see {alone_dir / 'train.log'}")
         return 1
 
-    print("\n== A syncer and two learners ==", flush=True)
-    command = [*HF_DILOCO, "launch", "--num-learners", "2", "--run-dir", str(run_dir)]
+    print("\n== The same recipe on two learners, with one core each ==", flush=True)
+    command = [*HF_DILOCO, "launch", "--num-learners", "2", "--recipe-learners", "1", "--run-dir", str(run_dir)]
     command += [
         min(os.path.relpath(SCRIPT), str(SCRIPT), key=len),
         *training,
@@ -74,6 +71,7 @@ def main() -> int:
         check_merging(run_dir, checks)
         check_losses(run_dir, alone_dir, checks)
         check_model(run_dir, checks)
+        compare(run_dir, alone_dir)
     else:
         checks(False, f"there is a model in {run_dir / 'model'}")
     verdict = f"failed: {checks.num_failed} checks" if checks.num_failed else "passed"
@@ -101,25 +99,13 @@ def train_alone(words: list[str], output_dir: Path) -> int:
 
 
 def environment() -> dict[str, str]:
-    """Return the environment for child processes, with all inherited `HF_DILOCO_*` variables removed."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
+    """Return the environment for child processes, which use one thread and no inherited `HF_DILOCO_*` variable."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
+    return inherited | {"OMP_NUM_THREADS": "1"}
 
 
 def check_merging(run_dir: Path, checks: Checks) -> None:
-    """Check the mean number of learners per merge and the fraction of trained tokens that were merged."""
-    tape = read_tape(run_dir / "tape.jsonl")
-    joined: set[int] = set()
-    num_participants = []
-    for line in tape:
-        if line["kind"] == "join":
-            joined.add(line["learner_id"])
-        elif line["kind"] == "round" and len(joined) == 2:
-            num_participants.append(len(line["participants"]))
-    mean = sum(num_participants) / max(len(num_participants), 1)
-    checks(
-        mean >= MIN_MEAN_PARTICIPANTS,
-        f"{len(num_participants)} merges, mean participants {mean:.2f} of 2 (at least {MIN_MEAN_PARTICIPANTS})",
-    )
+    """Check the fraction of trained tokens that were merged."""
     for learner in json.loads((run_dir / "status.json").read_text())["learners"]:
         merged, trained = learner["tokens_merged"], learner["tokens_trained"]
         share = merged / max(trained, 1)
@@ -131,14 +117,28 @@ def check_merging(run_dir: Path, checks: Checks) -> None:
 
 
 def check_losses(run_dir: Path, alone_dir: Path, checks: Checks) -> None:
-    """Check that both training losses decrease and that the global model outperforms the single-process baseline."""
+    """Check that both training losses decrease and that the global model is about as good as that of one core."""
     for learner_id in (0, 1):
         losses = list(logged_losses(run_dir / "logs" / f"learner-{learner_id}.log"))
         shown = f"{losses[0]:.3f} -> {losses[-1]:.3f}" if losses else "none logged"
         checks(len(losses) > 1 and losses[-1] < losses[0], f"learner {learner_id}: training loss {shown}")
     ours = eval_loss(run_dir / "learners" / "learner-0")
     alone = eval_loss(alone_dir)
-    checks(ours < alone, f"eval loss of the global model {ours:.4f}, of one learner alone {alone:.4f}")
+    ratio = ours / alone
+    checks(ratio <= MAX_LOSS_RATIO, f"eval loss of the global model / one core {ratio:.3f} (at most {MAX_LOSS_RATIO})")
+
+
+def compare(run_dir: Path, alone_dir: Path) -> None:
+    """Print the time that `train()` took, and the loss of the model that it ended with."""
+    learner_dirs = [run_dir / "learners" / f"learner-{learner_id}" for learner_id in (0, 1)]
+    alone_seconds, seconds = train_seconds(alone_dir), max(map(train_seconds, learner_dirs))
+    print(f"\n  One core:   {alone_seconds:4.0f} s, eval loss {eval_loss(alone_dir):.3f}")
+    print(f"  Two cores:  {seconds:4.0f} s, eval loss {eval_loss(learner_dirs[0]):.3f}")
+    print(f"  Two cores were {alone_seconds / seconds:.2f} times as fast.")
+
+
+def train_seconds(output_dir: Path) -> float:
+    return float(json.loads((output_dir / "train_results.json").read_text())["train_runtime"])
 
 
 def logged_losses(log: Path) -> Iterator[float]:

@@ -1,13 +1,15 @@
 """Measures how much sooner home machines finish one epoch of fine-tuning than one machine does, with real processes.
 
-An unedited TRL script trains all weights on Python's reference manual, with the two commands of the README. The time
-runs from the first call of `train()` until the syncer has written the model. Every host has the base model, and
-whole_job_virtual.py describes the layouts. Steps are padded with sleep, because the hosts share this machine.
-One machine trains without the padding, which is then added to its time.
+An unedited TRL script trains on PyTorch's reference manual, with the two commands of the README. The time runs from the
+first call of `train()` until the syncer has written the model. Every host has the base model, and whole_job_virtual.py
+describes the layouts. Each batch and each optimizer step is padded with sleep, because the hosts share this machine.
+One machine trains without the padding, which is then added to its time. If it ends with a lower loss, it also trains on
+parts of the data, to find the time that it needs for equal quality.
 
-By default, the model is a random Llama of 4 M parameters, and the links are scaled down with it. `--main-job` instead
-fine-tunes a Hub model on links of 20 Mbit/s up and 100 down. Exits with 1 if a healthy learner was disconnected, or if
-the speedup is below 0.75 per machine, or 0.6 until every `train()` has returned. Needs root, gcc and iproute2.
+By default, all weights of a random Llama of 4 M parameters are trained, and the links are scaled down with it.
+`--main-job` instead fine-tunes a Hub model with the LoRA recipe of TRL's sft.py, on links of 20 Mbit/s up and 100 down.
+Exits with 1 if a healthy learner was disconnected, or if the speedup on equal data is below 0.75 per machine, or 0.6
+until every `train()` has returned. Needs root, gcc and iproute2.
 
 `--ddp` instead times two steps of DDP with bf16 gradients on the same links, and extrapolates them to the job.
 
@@ -26,8 +28,8 @@ import random
 import sys
 import time
 from collections import defaultdict
+from functools import cache
 from pathlib import Path
-from pydoc_data.topics import topics
 
 import torch
 import transformers
@@ -38,13 +40,27 @@ from whole_job_layouts import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, p
 
 from hf_diloco.storage.tape import read_tape
 
-SMALL_JOB = {"step_seconds": 1.0, "learning_rate": 3e-4, "tokens_per_step": 16}
+sys.path.append(str(Path(__file__).parents[1] / "quality"))
+
+from equal_quality import equivalent_share
+
+SMALL_JOB = {
+    "step_seconds": 1.0,
+    "learning_rate": 3e-4,
+    "example_tokens": 16,
+    "batch_size": 1,
+    "accumulation": 1,
+    "lora_rank": 0,
+}
 MAIN_JOB = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "steps": 240,
-    "step_seconds": 5.0,
-    "learning_rate": 5e-5,
-    "tokens_per_step": 64,
+    "steps": 40,
+    "step_seconds": 16.0,
+    "learning_rate": 2e-4,
+    "example_tokens": 24,
+    "batch_size": 2,
+    "accumulation": 8,
+    "lora_rank": 32,
     "upload_mbit": 20.0,
 }
 _NUM_HELD_OUT = 64
@@ -61,14 +77,16 @@ def save_small_model(path: Path) -> str:
 
 
 def write_data(options: argparse.Namespace) -> torch.Tensor:
-    """Write one example for each step, and return the held-out ones."""
-    paragraphs = dict.fromkeys(" ".join(part.split()) for text in topics.values() for part in text.split("\n\n"))
+    """Write the examples of one epoch, and return the held-out ones."""
+    manual = Path(torch.__file__).with_name("_torch_docs.py").read_text("utf-8")
+    paragraphs = dict.fromkeys(" ".join(part.split()) for part in manual.split("\n\n") if part[:1].isupper())
     tokens = transformers.AutoTokenizer.from_pretrained(options.model)("\n".join(paragraphs), verbose=False).input_ids
-    rows = torch.tensor(tokens).unfold(0, options.tokens_per_step, options.tokens_per_step).tolist()
-    if len(rows) < options.steps + _NUM_HELD_OUT:
-        raise SystemExit(f"The text is only enough for --steps {len(rows) - _NUM_HELD_OUT}.")
+    rows = torch.tensor(tokens).unfold(0, options.example_tokens, options.example_tokens).tolist()
+    step_size = options.batch_size * options.accumulation
+    if len(rows) < options.steps * step_size + _NUM_HELD_OUT:
+        raise SystemExit(f"The text is only enough for --steps {(len(rows) - _NUM_HELD_OUT) // step_size}.")
     random.Random(0).shuffle(rows)
-    lines = [json.dumps({"input_ids": row}) for row in rows[: options.steps]]
+    lines = [json.dumps({"input_ids": row}) for row in rows[: options.steps * step_size]]
     (options.directory / "train.jsonl").write_text("\n".join(lines))
     return torch.tensor(rows[-_NUM_HELD_OUT:])
 
@@ -103,7 +121,9 @@ class Job:
 
     def _script(self, name: str, step_seconds: float) -> list[object]:
         path, options = Path(__file__).absolute().with_name("whole_job_train.py"), self._options
-        return [path, options.model, name, "--step-seconds", step_seconds, "--learning-rate", options.learning_rate]
+        recipe = ["--learning-rate", options.learning_rate, "--lora-rank", options.lora_rank]
+        recipe += ["--batch-size", options.batch_size, "--accumulation", options.accumulation]
+        return [path, options.model, name, "--step-seconds", step_seconds, *recipe]
 
     def _times(self, name: str) -> dict[str, list[float]]:
         path, times = self._hosts.directory / f"{name}.times", defaultdict(list)
@@ -126,15 +146,20 @@ class Job:
     def _written_at(self, directory: str) -> float:
         return max(path.stat().st_mtime for path in (self._hosts.directory / directory).glob("*.safetensors"))
 
-    def train_alone(self) -> float:
-        """Return the seconds that one machine needs with padded steps."""
-        self._call_train("alone")
-        self._hosts.start(0, [sys.executable, *self._script("alone", 0)])
+    def train_alone(self, share: float) -> Path:
+        """Train one machine on a share of the epoch, and return the directory of its model."""
+        name = f"alone-{share:g}"
+        self._call_train(name)
+        self._hosts.start(0, [sys.executable, *self._script(name, 0), "--epochs", share])
         self._hosts.wait_until(self._hosts.have_finished, "one machine", self._patience_seconds)
-        times = self._times("alone")
+        return self._hosts.directory / name
+
+    def alone_seconds(self) -> float:
+        """Return the seconds that one machine has needed for the whole epoch, with steps of the stated length."""
+        times = self._times("alone-1")
         durations = [end - begin for begin, end in zip(times["begin"], times["end"], strict=True)]
-        padding = sum(max(self._options.step_seconds - seconds, 0) for seconds in durations)
-        return self._written_at("alone") - times["called"][0] + padding
+        padding = sum(self._options.step_seconds - seconds for seconds in durations)
+        return self._written_at("alone-1") - times["called"][0] + padding
 
     def time_ddp(self) -> list[float]:
         """Return the seconds of the first steps of DDP, with one rank on each learner's host."""
@@ -150,6 +175,7 @@ class Job:
     def train_together(self) -> None:
         hosts, layout = self._hosts, self._layout
         flags = ["--expected-learners", len(layout.starts)] if layout.waits_for_all else []
+        flags += ["--recipe-learners", 1]
         hosts.start(self._syncer, [*CLI, "syncer", "--listen", "0.0.0.0:29600", "--run-dir", "run", *flags])
         hosts.wait_until((hosts.directory / "run/tape.jsonl").exists, "the syncer", _SPARE_SECONDS)
         for host in range(len(layout.starts)):
@@ -231,18 +257,22 @@ def main() -> None:
             print(describe_ddp(job.time_ddp(), layout, options.step_seconds))
             return
         job.train_together()
-        alone_seconds = job.train_alone()
+        loss_alone = cache(lambda share: held_out_loss(job.train_alone(share), held_out))
+        saved_loss = held_out_loss(directory / "run/model", held_out)
+        share = equivalent_share(saved_loss, loss_alone)
     tape = read_tape(directory / "run/tape.jsonl")
     sizes = next(line for line in tape if line["kind"] == "layout")
-    upload_steps = model_mbit / upload_mbit / options.step_seconds
+    upload_steps = 16e-6 * sizes["num_parameters"] / upload_mbit / options.step_seconds
     planned = planned_steps(layout, upload_steps, sizes["num_parameters"], sizes["num_fragments"])
-    outcome = job.outcome(alone_seconds, planned)
+    outcome = job.outcome(job.alone_seconds(), planned)
     print(f"{options.layout}, upload of {upload_steps:.0f}, in steps of {options.step_seconds:g} s: {outcome}")
     leaves = [line for line in tape if line["kind"] == "leave"]
     num_disconnections = sum(not (line["for_good"] or line.get("preempted")) for line in leaves)
     print(f"disconnections of healthy learners: {num_disconnections}")
-    models = {"base": options.model, "one machine": directory / "alone", "saved": directory / "run/model"}
-    print("held-out loss:", ", ".join(f"{name} {held_out_loss(path, held_out):.3f}" for name, path in models.items()))
+    base_loss = held_out_loss(options.model, held_out)
+    print(f"held-out loss: base {base_loss:.3f}, one machine {loss_alone(1.0):.3f}, saved {saved_loss:.3f}")
+    print(f"progress: {(base_loss - saved_loss) / (base_loss - loss_alone(1.0)):.2f} of one machine's")
+    print(f"speedup at equal quality: {share * outcome.speedup:.2f}")
     num_machines = len(layout.starts)
     is_fast = outcome.speedup >= 0.75 * num_machines and outcome.return_speedup >= 0.6 * num_machines
     sys.exit(not is_fast or num_disconnections > 0)

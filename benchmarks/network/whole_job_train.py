@@ -1,4 +1,4 @@
-"""Training script for whole_job.py, which fine-tunes all weights of a model for one epoch with TRL.
+"""Training script for whole_job.py, which fine-tunes a model with TRL.
 
 It knows nothing of hf-diloco. It pads its steps with sleep, as if each host had its own device, and logs its times.
 """
@@ -9,14 +9,21 @@ from pathlib import Path
 
 import torch
 from datasets import load_dataset
+from peft import LoraConfig
 from transformers import AutoModelForCausalLM, TrainerCallback
 from trl import SFTConfig, SFTTrainer
+
+OPTIMIZER_SHARE = 0.02  # of a step with all of its batches
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("model")
 parser.add_argument("name")
 parser.add_argument("--step-seconds", type=float, required=True)
 parser.add_argument("--learning-rate", type=float, required=True)
+parser.add_argument("--batch-size", type=int, required=True)
+parser.add_argument("--accumulation", type=int, required=True)
+parser.add_argument("--lora-rank", type=int, required=True, help="0 trains all weights")
+parser.add_argument("--epochs", type=float, default=1)
 options = parser.parse_args()
 
 
@@ -26,11 +33,17 @@ def log(event):
 
 
 class Pace(TrainerCallback):
-    """Pads and logs each step."""
+    """Logs each step, and pads it according to its number of batches."""
+
+    def on_train_begin(self, *args, model, **kwargs):
+        model.get_input_embeddings().register_forward_pre_hook(self.on_batch)
+
+    def on_batch(self, *args):
+        self.ends_at += (1 - OPTIMIZER_SHARE) * options.step_seconds / options.accumulation
 
     def on_step_begin(self, *args, **kwargs):
         log("begin")
-        self.ends_at = time.time() + options.step_seconds
+        self.ends_at = time.time() + OPTIMIZER_SHARE * options.step_seconds
 
     def on_optimizer_step(self, *args, **kwargs):
         time.sleep(max(self.ends_at - time.time(), 0))
@@ -38,13 +51,15 @@ class Pace(TrainerCallback):
 
 
 arguments = SFTConfig(
-    options.name, num_train_epochs=1, per_device_train_batch_size=1, learning_rate=options.learning_rate, bf16=False,
+    options.name, num_train_epochs=options.epochs, per_device_train_batch_size=options.batch_size,
+    gradient_accumulation_steps=options.accumulation, learning_rate=options.learning_rate, bf16=False,
     gradient_checkpointing=False, save_strategy="no", use_cpu=True, report_to="none", disable_tqdm=True,
 )  # fmt: skip
 trainer = SFTTrainer(
     model=AutoModelForCausalLM.from_pretrained(options.model, dtype=torch.float32),
     args=arguments,
     train_dataset=load_dataset("json", data_files="train.jsonl", split="train", cache_dir=f"{options.name}-data"),
+    peft_config=LoraConfig("CAUSAL_LM", r=options.lora_rank, lora_alpha=16) if options.lora_rank else None,
     callbacks=[Pace()],
 )
 log("ready")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import statistics
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +22,6 @@ pytestmark = [pytest.mark.examples, pytest.mark.long, pytest.mark.alone]
 ROOT = Path(__file__).parents[2]
 CHECKS = (
     "hf-diloco launch ended with exit code 0",
-    "mean participants",
     "learner 0: tokens merged / trained",
     "learner 1: tokens merged / trained",
     "learner 0: training loss",
@@ -34,7 +35,7 @@ CHECKS = (
 def test_demo_passes_its_checks(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
     done = subprocess.run(
-        [sys.executable, str(ROOT / "examples" / "demo.py"), "--max-steps", "400"],
+        [sys.executable, str(ROOT / "examples" / "demo.py"), "--max-steps", "80"],
         env=environment,
         cwd=tmp_path,
         capture_output=True,
@@ -46,6 +47,7 @@ def test_demo_passes_its_checks(tmp_path: Path) -> None:
     assert len(checks) == len(CHECKS), checks
     for check, what in zip(checks, CHECKS, strict=True):
         assert check.startswith("  ok ") and what in check, check  # noqa: PT018
+    assert re.search(r"One core: +\d+ s, eval loss \d\.\d+\n  Two cores: +\d+ s, eval loss \d\.\d+", done.stdout)
     [run_dir] = [path for path in (tmp_path / "runs").iterdir() if not path.name.endswith("-alone")]
     assert str(tmp_path) not in done.stdout.partition("== Results ==")[2], "paths are relative where shorter"
     assert_export_matches_tape(run_dir)
@@ -56,6 +58,7 @@ def assert_export_matches_tape(run_dir: Path) -> None:
     parameters = ModelParameters(AutoModelForCausalLM.from_pretrained(run_dir / "model"))
     tape = read_tape(run_dir / "tape.jsonl")
     [described] = [line for line in tape if line["kind"] == "layout"]
+    assert statistics.mean(len(line["participants"]) for line in tape if line["kind"] == "round") >= 1.8
     newest = {line["fragment_index"]: line["digest"] for line in tape if line["kind"] == "round"}
     layout = FragmentLayout.build(parameters.shapes, described["num_fragments"])
     assert layout.fingerprint == described["fingerprint"]

@@ -1,0 +1,125 @@
+"""Tests for the division of a recipe's batch, by itself and in virtual runs."""
+
+import math
+from itertools import pairwise
+
+import pytest
+import torch
+
+from hf_diloco import SyncerConfig
+from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_batch, scaling_for
+from hf_diloco.learner.scheduler_steps import step_by_epochs
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.schedule import Schedule, StepSpec
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.mark.parametrize(
+    ("speeds", "num_parts", "counts", "growth"),
+    [
+        ([1], 8, [8], 1),
+        ([3, 1], 8, [6, 2], 1),
+        ([1.1, 1, 1, 0.9], 4, [1, 1, 1, 1], 1),
+        ([1, 1, 1], 4, [2, 2, 2], 1.5),
+        ([1] * 8, 2, [1] * 8, 4),
+        ([1, 0.001], 1, [1, 1], 1),
+    ],
+)
+def test_batch_is_divided_by_speed(speeds, num_parts, counts, growth):
+    contributors = [Contributor(speed, 2, num_parts) for speed in speeds]
+    assert divide_batch(2 * num_parts, contributors) == counts
+    assert batch_growth(2 * num_parts, contributors, counts) == pytest.approx(growth, abs=0.01)
+
+
+def test_learner_with_smaller_device_batch_takes_more_batches():
+    assert divide_batch(16, [Contributor(1, 4, 4), Contributor(1, 1, 16)]) == [2, 8]
+
+
+def test_scaling_is_capped_only_above():
+    assert [scaling_for(growth) for growth in (0.25, 1, 4, 100)] == [(0.5, 0.25), (1, 1), (2, 4), (2, 4)]
+
+
+@pytest.mark.parametrize(("recipe_learners", "num_read"), [(1, 400), (2, 800)])
+def test_warm_up_covers_the_examples_of_the_recipe(recipe_learners, num_read):
+    own = DataSpec("text", "random", 4800, 8, num_epochs=1)
+    schedule = Schedule(num_datasets=1, recipe_steps=600 / recipe_learners)
+    assert step_by_epochs(schedule, own, num_read, own.limit, global_step=6, phases=(100, 0)) == 50
+
+
+class Model:
+    """Records the schedule of each step. An example has three tokens."""
+
+    def __init__(self, num_parts):
+        self.shapes = {"weight": (8,)}
+        self.step_spec = StepSpec(8, num_parts, is_scalable=True)
+        self.schedule, self.positions = Schedule(), []
+        self.schedules, self.scheduler_steps = [], []
+        self._weight = torch.ones(8)
+
+    def begin_step(self, step):
+        self.schedules.append(self.schedule)
+        self.scheduler_steps.append(step)
+
+    def end_step(self):
+        self._weight += 1e-3
+        return 3 * len(self.positions)
+
+    def read(self, fragment):
+        return self._weight.clone()
+
+    def add_(self, fragment, correction):
+        self._weight += correction
+
+    def write_(self, fragment, value):
+        self._weight.copy_(value)
+
+    def forget(self):
+        pass
+
+
+def start(step_seconds, num_parts, total_steps=100, **options):
+    models = [Model(num_parts) for _ in step_seconds]
+    speeds = [Speed(step_seconds=seconds, link_seconds=0.01, jitter=0.1) for seconds in step_seconds]
+    config = SyncerConfig(recipe_learners=1, total_steps=total_steps)
+    return VirtualRun(config, models, speeds, data=DataSpec("text", "random", 10_000, 8), **options), models
+
+
+@pytest.mark.parametrize("num_parts", [1, 8])
+@pytest.mark.parametrize("scale", [1, 60])
+def test_unequal_learners_share_the_steps_of_the_recipe(num_parts, scale):
+    run, models = start([scale, 3 * scale], num_parts)
+    run.run()
+    assert run.syncer.ledger.tokens_merged == pytest.approx(100 * 8 * 3, rel=0.02)
+    assert run.saved_at == pytest.approx(75 * scale, rel=0.06)
+    assert models[0].scheduler_steps[-1] == pytest.approx(99, abs=2)
+    shares = [{schedule.batch_share for schedule in model.schedules[10:]} for model in models]
+    assert shares == ([{0.75}, {0.25}] if num_parts == 8 else [{1}, {1}])
+
+
+def visited_run(num_parts):
+    run, models = start([1] * 4, num_parts, total_steps=260, start_seconds=[0, 20, 20, 20])
+    for learner_id in 1, 2, 3:
+        run.at(60, lambda learner_id=learner_id: run.preempt(learner_id, 5, math.inf))
+    run.run()
+    return models[0].schedules
+
+
+def test_shares_follow_joins_and_departures():
+    shares = [schedule.batch_share for schedule in visited_run(4)]
+    assert (shares[0], shares[60], shares[-1]) == (1, 0.25, 1)
+
+
+def test_rate_follows_joins_and_departures_smoothly():
+    factors = [schedule.rate_factor for schedule in visited_run(1)]
+    assert (factors[0], factors[55], factors[-1]) == pytest.approx((1, 2, 1), rel=0.01)
+    assert max(abs(math.log(after / before)) for before, after in pairwise(factors)) < 0.11
+
+
+def test_lost_steps_are_trained_again():
+    run, _ = start([1, 1], 1, total_steps=300)
+    run.at(100, lambda: run.cut(1, 1000))
+    run.at(120, lambda: run.crash(1, math.inf))
+    run.run()
+    assert run.syncer.ledger.tokens_merged == pytest.approx(300 * 8 * 3, rel=0.01)
