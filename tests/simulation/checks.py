@@ -141,7 +141,7 @@ class _FinishedRun:
     def _check_end(self) -> None:
         status, job = self._status, self._run.job
         expect(status.state == "finished", f"status: the syncer exits with 0, but the state is {status.state!r}")
-        if "total_tokens" in self._run.options:
+        if self._run.budget:
             self._check_budget()
         elif applies(Check.LAST_STEP, job.num_epochs is None and not self._was_ended_by_its_users()):
             expect(status.outer_step == job.num_steps, f"early end: at step {status.outer_step} of {job.num_steps}")
@@ -151,7 +151,7 @@ class _FinishedRun:
     def _check_budget(self) -> None:
         """Check that a run by tokens misses its length only by steps that were lost, or that it heard of too late."""
         run, merged = self._run, self._status.tokens.merged
-        budget = run.options["total_tokens"]
+        budget = run.budget
         if applies(Check.BUDGET, not self._continues_lost_run and not self._was_ended_by_its_users()):
             tolerance = lag_steps(self._world) * len(run.learners) * BATCH_SIZE
             unheard = sum(len(step.examples) for step in self._world.steps if step.is_cut_off)
@@ -269,7 +269,7 @@ class _FinishedRun:
                     num_missing -= self._tokens_missing(self._touched_marks(service.process))
                     expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
 
-        has_plan = run.job.num_epochs is None and "total_tokens" not in run.options and not self._continues_lost_run
+        has_plan = run.job.num_epochs is None and not run.budget and not self._continues_lost_run
         if applies(Check.SUMMARY, has_plan and "Trained on" in self._summary):
             merges = surviving_merges(self._tape, surviving_merges(run.parent_tape, []))
             num_learners = run.options.get("expected_learners") or max(len(merge.participants) for merge in merges)

@@ -341,7 +341,7 @@ def branch(world: World, run: Run) -> None:
     if "total_tokens" in child.options:
         child.options["total_tokens"] += 50
     elif child.job.num_epochs is None:
-        child.options["total_steps"] = child.job.num_steps = step + 12
+        child.options["total_steps"] = child.job.num_steps = (run.job.num_steps if run.budget else step) + 12
     _restart(world, child)
 
 

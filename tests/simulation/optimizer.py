@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 import torch
 
+from hf_diloco.algorithm.batch_scaling import MAX_SCALED_GROWTH
+
 
 class Rates(NamedTuple):
     """The settings of one step."""
@@ -15,10 +17,16 @@ class Rates(NamedTuple):
     position: float  # in the schedule, from 0 to 1
     run_key: str
     global_step: int
+    batch_growth: float
 
     @property
     def peak(self) -> float:
-        return self.learning_rate / shape(self.position)
+        return self.learning_rate / shape(self.position) / self.growth_factor
+
+    @property
+    def growth_factor(self) -> float:
+        """The factor that the growth of a recipe's batch should give the rate and the weight decay."""
+        return min(self.batch_growth, MAX_SCALED_GROWTH) ** 0.5
 
 
 def shape(position: float) -> float:
@@ -26,7 +34,9 @@ def shape(position: float) -> float:
     return 1 / (1 + position)
 
 
-class RecordingOptimizer(torch.optim.Optimizer):
+class AdamW(torch.optim.Optimizer):
+    """Has the name by which a run recognizes an optimizer that it may scale."""
+
     def __init__(self, model: torch.nn.Module, lr: float, weight_decay: float) -> None:
         # With these betas, a learner that joins late needs no warm-up.
         super().__init__(model.parameters(), {"lr": lr, "weight_decay": weight_decay, "betas": (0.0, 0.0)})

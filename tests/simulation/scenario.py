@@ -45,6 +45,11 @@ class Scenario:
         return self.bad_example is not None or self.unreadable_example is not None
 
     @property
+    def accumulation(self) -> int:
+        """The batches in a step of `BATCH_SIZE` examples, which the learners of a recipe can divide."""
+        return BATCH_SIZE if "recipe_learners" in self.settings and not self.has_bad_data else 1
+
+    @property
     def num_examples(self) -> int:
         return sum(self.file_sizes)
 
@@ -73,6 +78,8 @@ def draw_scenario(seed: int) -> Scenario:
         settings |= _draw_algorithm(rng, num_learners)
     if unit == "tokens":
         settings["total_tokens"] = num_steps * num_learners * BATCH_SIZE
+    if seed % 7 in (1, 4):  # these learners have a larger or a smaller batch than their recipe
+        settings["recipe_learners"] = max(num_learners // 2, 1) if seed % 7 == 1 else 2
     if settings["min_quorum"] == 1 and rng.random() < 0.3:
         del settings["expected_learners"]
     num_examples = num_steps * num_learners * BATCH_SIZE / (num_epochs or rng.choice([0.3, 0.3, 1.5]))

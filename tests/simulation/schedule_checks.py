@@ -21,7 +21,7 @@ def check_schedule(world: World) -> None:
             _check_decay(world, step, peak)
     if applies(Check.ONE_PEAK, not world.main.has_had(*_LOSE_EVENTS)):
         expect(all(len(found) == 1 for found in peaks.values()), f"schedule: the peak rates differ: {dict(peaks)}")
-    if applies(Check.SCHEDULE_BY_STEPS, world.scenario.num_epochs is None and "total_tokens" not in world.main.options):
+    if applies(Check.SCHEDULE_BY_STEPS, world.scenario.num_epochs is None and not world.main.budget):
         _check_positions_by_steps(world)
     elif applies(Check.SCHEDULE_BY_WORK, len(world.runs) == 1 and _has_lost_nothing(world)):
         _check_positions_by_work(world)
@@ -39,7 +39,8 @@ def _unscaled_peak(world: World, step: Step) -> float | None:
 
 
 def _check_decay(world: World, step: Step, peak: float) -> None:
-    num_learners = round((peak / step.rates.weight_decay) ** 2, 6)  # each script's decay equals its peak rate
+    weight_decay = step.rates.weight_decay / step.rates.growth_factor
+    num_learners = round((peak / weight_decay) ** 2, 6)  # each script's decay equals its peak rate
     fixed = world.scenario.settings.get("expected_learners")
     allowed = [fixed] if fixed else range(1, len(world.main.learners) + 1)
     expect(num_learners in allowed, f"schedule: {step} has the weight decay of {num_learners} learners")
@@ -61,11 +62,13 @@ def _check_positions_by_work(world: World) -> None:
     """Check that no step is far behind the schedule of an earlier one, and that the schedule is used up at the end."""
     tolerance = lag_steps(world) * len(world.main.learners) / len(world.steps)
     reached = 0.0
-    for number, step in enumerate(sorted(world.steps, key=lambda step: step.began_at)):
+    num_trained, num_examples = 0, sum(len(step.examples) for step in world.steps)
+    for step in sorted(world.steps, key=lambda step: step.began_at):
         position = step.rates.position
         expect(position >= reached - tolerance, f"schedule: {step} follows one at {reached:.2f}")
         reached = max(reached, position)
         if not world.scenario.has_second_corpus:  # which slows the schedule down when it arrives
-            share = number / len(world.steps)
+            share = num_trained / num_examples
             expect(abs(position - share) <= tolerance, f"schedule: {step} follows {share:.0%} of the work")
+        num_trained += len(step.examples)
     expect(reached >= 1 - tolerance, f"schedule: it ends at {reached:.2f}")

@@ -34,8 +34,9 @@ from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.schedule import StepSpec
 from simulation.network import network
-from simulation.optimizer import Rates, RecordingOptimizer, shape
+from simulation.optimizer import AdamW, Rates, shape
 from simulation.problem import descend, loss_of
 from simulation.scenario import BATCH_SIZE, FRAGMENT_SIZE, NUM_MARKS, SECOND_CORPUS, Scenario
 from simulation.scheduler import current_process, scheduler
@@ -116,7 +117,7 @@ class Script:
         saved = saved_position(state)
         peak = 3.0**self.learner_id if self.scenario.has_other_arguments else 1.0
         self._schedule_steps = num_steps = self._own_steps(saved)
-        self._optimizer = RecordingOptimizer(model, lr=peak, weight_decay=peak)
+        self._optimizer = AdamW(model, lr=peak, weight_decay=peak)
         self._scheduler = LambdaLR(self._optimizer, lambda step: shape(step / num_steps))
         member = membership.Membership(
             model,
@@ -124,6 +125,7 @@ class Script:
             total_steps=num_steps,
             optimizer=self._optimizer,
             scheduler=self._scheduler,
+            step=StepSpec(BATCH_SIZE, self.scenario.accumulation),
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
@@ -159,7 +161,19 @@ class Script:
 
     def _rates(self, member: membership.Membership) -> Rates:
         position = self._scheduler.last_epoch / self._schedule_steps
-        return Rates(*self._optimizer.step(), position, member.learner.run_key, member.learner.global_step)
+        learner = member.learner
+        growth = learner.schedule.batch_growth
+        return Rates(*self._optimizer.step(), position, learner.run_key, learner.global_step, growth)
+
+    def _next_batches(self, member: membership.Membership) -> Any:
+        """Return the examples of one step as a batch, or None if training has ended."""
+        if member.feed is None:
+            return SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0)
+        batch = member.next_batch()
+        for _ in range(member.learner.schedule.part_of(self.scenario.accumulation) - 1):
+            if batch and not member.feed.is_at_break:
+                batch = batch._replace(inputs=batch.inputs + member.next_batch().inputs)
+        return batch
 
     def _on_joined(self, member: membership.Membership, saved_marks: list[int]) -> None:
         self.resumed_marks.update(saved_marks)
@@ -179,7 +193,7 @@ class Script:
                 member.end_loop()
             elif self.leaves:
                 member.shutdown.leave("its user has stopped it", is_early_stop=self.is_early_stop)
-            elif batch := member.next_batch() if member.feed else SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0):
+            elif batch := self._next_batches(member):
                 self._step(model, batch.inputs, batch.epoch, self._rates(member))
                 state.global_step += 1
                 member.step(loss=1.0)
@@ -253,8 +267,10 @@ def _describe_data(scenario: Scenario, is_second_corpus: bool) -> Source:
     dataset = _dataset(scenario)
     if is_second_corpus:
         dataset = [{"id": SECOND_CORPUS + example} for example in range(scenario.num_examples // 2)]
-    loader = DataLoader(dataset, BATCH_SIZE, shuffle=scenario.data == "table", collate_fn=collate)
-    return source_of(prepare_data_loader(loader), _accelerator(), 1)
+    loader = DataLoader(
+        dataset, BATCH_SIZE // scenario.accumulation, shuffle=scenario.data == "table", collate_fn=collate
+    )
+    return source_of(prepare_data_loader(loader), _accelerator(), scenario.accumulation)
 
 
 def _dataset(scenario: Scenario) -> Any:

@@ -21,7 +21,7 @@ from hf_diloco.storage.status_file import Status
 from simulation.disk import ROOT, disk
 from simulation.network import network
 from simulation.problem import merged_values
-from simulation.scenario import DEFAULTS, Scenario, log_uniform
+from simulation.scenario import BATCH_SIZE, DEFAULTS, Scenario, log_uniform
 from simulation.scheduler import Process, current_process, scheduler
 from simulation.script import BadExampleError, Job, Script, Step
 from simulation.services import Service, hf_diloco
@@ -125,6 +125,13 @@ class Run:
 
     def has_had(self, *faults: str) -> bool:
         return any(fault in self.faults for fault in faults)
+
+    @property
+    def budget(self) -> int | None:
+        """The tokens that the run should train, if its length is set in tokens or in the steps of a recipe."""
+        if "recipe_learners" in self.options and self.job.num_epochs is None:
+            return self.options.get("total_tokens", self.job.num_steps * self.options["recipe_learners"] * BATCH_SIZE)
+        return self.options.get("total_tokens")
 
     def offshoot(self, name: str, *, without: tuple[str, ...]) -> Run:
         """Return a second run with the same history and options. It has one learner and is not started yet."""

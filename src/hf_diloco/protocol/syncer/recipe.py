@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-import statistics
 from dataclasses import dataclass
 
 from hf_diloco.algorithm.batch_scaling import Contributor, Scaling, batch_growth, divide_batch, scaling_for
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.protocol.syncer.member_states import Activity, Instruction
-from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.members import Member, Members, combined_work
 
 # Step times vary with the length of the examples, so only a larger change of a learner's speed divides the batch again.
 _SPEED_TOLERANCE = 0.2
@@ -119,14 +118,10 @@ class Recipe:
         )
 
     def _relative_speeds(self) -> dict[int, float]:
-        """Return each working learner's speed over the mean. One that is taking its first step counts as average."""
-        speeds = {one.learner_id: one.tokens_per_second for one in self._members.working if one.tokens}
-        relative = {}
-        if speeds:
-            mean = statistics.fmean(speeds.values())
-            relative = {one.learner_id: 1.0 for one in self._members.connected() if _is_in_first_step(one)}
-            relative |= {who: speed / mean for who, speed in speeds.items()}
-        return {who: speed for who, speed in relative.items() if who in self._learners}
+        """Return each learner's share of the combined speed. One that is taking its first step counts as average."""
+        training = [*self._members.working, *filter(_is_in_first_step, self._members.connected())]
+        work = combined_work(member for member in training if member.learner_id in self._learners)
+        return {who: rate / work.tokens_per_second for who, rate in work.rates.items()}
 
     def _has_changed(self, speeds: dict[int, float]) -> bool:
         planned = self._planned_speeds
