@@ -1,6 +1,6 @@
-"""Draw the README's picture, docs/job.svg: `python docs/tools/picture.py`. Needs matplotlib.
+"""Draw the README's picture, docs/job.svg: `python docs/tools/picture.py`. Needs matplotlib, gcc and dict-gcide.
 
-It shows when each machine starts, trains and finishes in the layouts of benchmarks/network/whole_job_virtual.py.
+It plots the held-out loss against the clock for the LoRA recipe of benchmarks/quality/speedup.py, on home links.
 """
 
 import sys
@@ -9,51 +9,51 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 
 DOCS = Path(__file__).parents[1]
-sys.path.insert(0, str(DOCS.parent / "benchmarks" / "network"))
+sys.path.insert(0, str(DOCS.parent / "benchmarks" / "quality"))
 
-from whole_job_layouts import LAYOUTS, Outcome, Stay  # noqa: E402
-from whole_job_virtual import simulate  # noqa: E402
+from quality_runs import use_one_thread  # noqa: E402
+from quality_tasks import Learner  # noqa: E402
+from speedup import RECIPES, SEEDS  # noqa: E402
+from speedup_runs import STEP_SECONDS, Job, global_loss, start_run, train_alone  # noqa: E402
 
-NUM_STEPS = 2400
-UPLOAD_STEPS = 260
-LABELS = {"cloud": "Two machines", "four": "Four machines,\none is preempted"}
-TRAINING_COLOR, WAITING_COLOR = "#14b8a6", "#fbbf24"
+RECIPE, SEED = RECIPES["LoRA"], SEEDS[0]
+NUM_POINTS = 16
+LINES = {1: ("One machine", "#768390"), 2: ("Two machines", "#f59e0b"), 4: ("Four machines", "#14b8a6")}
 TEXT_COLOR = "#768390"  # readable on light and dark pages
 
 
-def draw_job(axis: plt.Axes, label: str, stays: list[Stay], written_at: float) -> None:
-    """Draw one bar for each machine, and mark when the model is written."""
-    for stay in stays:
-        row, life = stay.learner_id, stay.returned_at - stay.called_at
-        axis.barh(row, life, left=stay.called_at, color=WAITING_COLOR, label="starting or finishing")
-        training = stay.last_step_at - stay.first_step_at
-        axis.barh(row, training, left=stay.first_step_at, color=TRAINING_COLOR, label="training")
-    last_row = max(stay.learner_id for stay in stays)
-    axis.axvline(written_at, color=TEXT_COLOR, label="the model is saved")
-    axis.text(written_at + 30, last_row / 2, f"{written_at:,.0f}", va="center")
-    axis.set_ylabel(label, rotation=0, ha="right", va="center")
-    axis.set(yticks=[], ylim=(last_row + 0.5, -0.5))
-    axis.spines[:].set_visible(False)
+def curve(num_machines: int) -> dict[float, float]:
+    """Return the held-out loss by the seconds since the start. The last point is that of the saved model."""
+    losses = {}
+
+    def evaluate(step: int, learner: Learner) -> None:
+        if step % (RECIPE.num_steps // NUM_POINTS) == 0:
+            losses[step * STEP_SECONDS] = learner.held_out_loss()
+
+    if num_machines == 1:
+        train_alone(RECIPE, SEED, evaluate)
+        return losses
+    run = start_run(Job(RECIPE, num_machines, links="home"), SEED)
+    while run.saved_at is None:
+        run.run(until=run.now + RECIPE.seconds / num_machines / NUM_POINTS)
+        losses[run.saved_at or run.now] = global_loss(run, RECIPE)
+    return losses
 
 
 def main() -> None:
     """Simulate the jobs, and write the picture."""
-    outcomes: dict[str, Outcome] = {}
-    for name, label in LABELS.items():
-        outcomes[label], _ = simulate(LAYOUTS[name]._replace(num_steps=NUM_STEPS), UPLOAD_STEPS)
+    use_one_thread()
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "job"})
-    plt.rcParams.update(dict.fromkeys(["text.color", "axes.labelcolor", "xtick.color"], TEXT_COLOR))
-    heights = [1, *(len(LAYOUTS[name].starts) for name in LABELS)]
-    figure, axes = plt.subplots(
-        len(heights), sharex=True, height_ratios=heights, figsize=(8, 2.8), layout="constrained"
-    )
-    draw_job(axes[0], "One machine", [Stay(0, NUM_STEPS, 0, 0, NUM_STEPS, NUM_STEPS)], NUM_STEPS)
-    for axis, (label, outcome) in zip(axes[1:], outcomes.items(), strict=True):
-        draw_job(axis, label, outcome.stays, outcome.written_at)
-    for axis in axes[:-1]:
-        axis.tick_params(bottom=False)
-    axes[-1].set(xlabel="Simulated time, in steps of one machine", xlim=(0, 1.08 * NUM_STEPS))
-    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
+    colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
+    plt.rcParams.update(dict.fromkeys(colored, TEXT_COLOR))
+    figure, axis = plt.subplots(figsize=(8, 2.8), layout="constrained")
+    for num_machines, (label, color) in LINES.items():
+        losses = curve(num_machines)
+        minutes = [seconds / 60 for seconds in losses]
+        axis.plot(minutes, list(losses.values()), "-o", markevery=[-1], color=color, label=label)
+    axis.set(xlabel="Simulated minutes", ylabel="Held-out loss", xlim=(0, None))
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.legend(frameon=False)
     figure.savefig(DOCS / "job.svg", transparent=True, metadata={"Date": None, "Creator": None})
 
 
