@@ -3,7 +3,7 @@
 The speedup at equal quality is the time that one machine needs for the run's held-out loss, with a whole schedule on as
 much of the data as that takes, divided by the run's time from the start until the model is written. It never credits
 more than the whole recipe. The small models of quality.py stand for 1 B parameters on accelerators, or for an adapter
-of such a model. A step of the recipe takes 3 s, of which the optimizer takes 0.06 s however many batches it has.
+of such a model. A step of the recipe takes 3 s, including 66 ms for the optimizer, or 10 ms with an adapter.
 
     python benchmarks/quality/speedup.py --docs        # measures what is missing, and updates docs/benchmarks.md
     python benchmarks/quality/speedup.py --only LoRA --results new.jsonl

@@ -20,8 +20,10 @@ from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 BATCH_SIZE = 8
 STEP_SECONDS = 3.0
-# AdamW reads and writes 28 bytes per parameter, which takes about this long for 1 B parameters at 500 GB/s.
-_STEP = {"step_seconds": STEP_SECONDS, "optimizer_seconds": 0.06, "jitter": 0.05}
+# AdamW reads and writes 28 bytes per trainable parameter at 500 GB/s, and launching its kernels takes a fixed time.
+_OPTIMIZER_SECONDS_PER_PARAMETER = 28 / 500e9
+_OPTIMIZER_LAUNCH_SECONDS = 0.01
+_STEP = {"step_seconds": STEP_SECONDS, "jitter": 0.05}
 LINKS = {
     "fast": Speed(**_STEP, link_seconds=0.01, bytes_per_second=10e9 / 8),
     "home": Speed(**_STEP, link_seconds=0.02, bytes_per_second=100e6 / 8, upload_bytes_per_second=20e6 / 8),
@@ -110,14 +112,16 @@ def start_run(job: Job, seed: int) -> VirtualRun:
     for learner in learners:
         learner.step_spec = StepSpec(BATCH_SIZE, job.accumulation, is_scalable=not recipe.uses_sgd)
     joins_at, leaves_at = (share * recipe.seconds for share in _VISIT)
+    size = Setup(recipe.task).size
+    optimizer_seconds = _OPTIMIZER_LAUNCH_SECONDS + size.num_parameters * _OPTIMIZER_SECONDS_PER_PARAMETER
     run = VirtualRun(
         SyncerConfig(recipe_learners=1 if job.uses_option else None),
         learners,
-        [LINKS[job.links]] * job.num_machines,
+        [replace(LINKS[job.links], optimizer_seconds=optimizer_seconds)] * job.num_machines,
         seed=seed,
         data=DataSpec("text", "sequential", recipe.num_steps * BATCH_SIZE, BATCH_SIZE, num_epochs=1),
         start_seconds=[0.0] + [joins_at] * (job.num_machines - 1) if job.has_visitors else (),
-        stands_for=Setup(recipe.task).size,
+        stands_for=size,
     )
     for learner_id in range(1, job.num_machines) if job.has_visitors else ():
         run.at(leaves_at, partial(run.preempt, learner_id, notice_seconds=30, away_seconds=math.inf))
