@@ -47,8 +47,8 @@ demo: $(STAMP)  ## a syncer and two learners train a small model; under 5 minute
 test: $(STAMP)  ## the unit tests, one real run through each integration, and a few simulation seeds
 	$(RUN) pytest -m quick -n 2 --dist worksteal
 
-test-medium: $(STAMP)  ## all tests except the long ones
-	$(RUN) pytest -m "not long" -n 3 --dist worksteal
+test-medium: $(STAMP)  ## the tests that are neither quick nor long
+	$(RUN) pytest -m "not long and not quick" -n 3 --dist worksteal
 
 test-long: venv-long loader-libraries  ## what is too long for `make test-medium`
 	$(RUN) pytest -m "long and not alone and not extended" -n 3 --dist worksteal
@@ -59,7 +59,7 @@ test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
 	$(MAKE) $(addprefix suite-,$(SUITE))
 
 # Earlier names of these targets.
-test-all: test-long suite-extended
+test-all: test-medium test-long suite-extended
 $(addprefix test-,$(SUITES)): test-%: suite-%
 
 suite-extended: venv-long  ## the long tests for which CI has no time; needs root and Hub models

@@ -68,6 +68,13 @@ def test_plan_says_whether_a_second_machine_pays(hf_diloco):
     assert re.search("time of this run .* no faster", hf_diloco(*words, "--total-steps", 20)[1])
 
 
+@pytest.mark.parametrize(("num_learners", "total_steps", "warns"), [(4, 2000, False), (5, 100, True)])
+def test_plan_warns_of_large_batch_and_few_merges(hf_diloco, num_learners, total_steps, warns):
+    run = ["--recipe-learners", 1, "--num-learners", num_learners, "--total-steps", total_steps, "--sync-every", 24]
+    out = hf_diloco("plan", "1B", *run, *CORES)[1]
+    assert ("The combined batch would be" in out, "would be merged only" in out) == (warns, warns)
+
+
 def test_plan_warns_if_bandwidth_is_too_low_for_sync_interval(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--line-mbit", 1, "--sync-every", 24, *CORES)
     assert code == 0

@@ -85,6 +85,7 @@ def test_one_learner_trains_the_examples_of_a_recipe_for_four(run):
     assert steps.last_steps == steps.saved_steps == [20]
     status = run.syncer.status()
     assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
+    assert (status["recipe_steps"], status["batch_growth"]) == (5, pytest.approx(0.25, abs=0.02))
 
 
 def test_run_is_extended_by_a_larger_max_steps(run):

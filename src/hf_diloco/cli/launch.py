@@ -148,7 +148,8 @@ def launch(
         env=dict(map(_parse_variable, env or ())),
         **job,
     )
-    with Display(Console(highlight=False), run.run_dir) as display, on_stop_signal(run.request_stop):
+    console = Console(highlight=False)
+    with Display(console, run.run_dir, explains_batch=True) as display, on_stop_signal(run.request_stop):
         run.start(display)
         added = [] if resume else ["--resume"]
         added += [] if "run_dir" in specified else ["--run-dir", str(shorter(run.run_dir))]

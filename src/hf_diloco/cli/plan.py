@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from hf_diloco.cli.options import as_flags, with_settings
+from hf_diloco.core.quality_warnings import MAX_BATCH_GROWTH, few_merges_warning, large_batch_warning
 from hf_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ def plan(
     needs = Needs(shapes, config, num_learners, nproc_per_learner, site)
     goodputs = goodput(needs, site, DECOUPLED), goodput(needs, site, ELASTIC)
     table = Table(box=None, pad_edge=False, show_header=False)
-    job_steps = job_steps or num_learners * (config.total_steps or 0)
+    job_steps = job_steps or (config.recipe_learners or num_learners) * (config.total_steps or 0)
     num_steps = math.ceil(job_steps / num_learners) or _EXAMPLE_NUM_STEPS
     times = _time_rows(needs, site, job_steps) if job_steps else ()
     for row in (*times, *_rows(needs, site, goodputs, num_steps)):
@@ -273,6 +274,14 @@ def _command(*words: str) -> str:
 
 def _notes(needs: Needs, site: Site, goodputs: tuple[float, float], job_steps: int) -> Iterator[str]:
     config = needs.config
+    if config.recipe_learners:
+        growth = site.num_learners / config.recipe_learners
+        if warning := large_batch_warning(growth, is_planned=True):
+            yield f"{warning} This assumes no accumulation; {math.ceil(growth / MAX_BATCH_GROWTH)} steps of it suffice."
+    if job_steps and site.num_learners > 1:
+        num_merges = needs.num_merges(site, math.ceil(job_steps / site.num_learners))
+        if warning := few_merges_warning(num_merges / needs.layout.num_fragments, is_planned=True):
+            yield warning
     if config.total_tokens and not job_steps:
         yield (
             f"The totals are for {_EXAMPLE_NUM_STEPS:,} steps. For those of your run, plan with --total-steps: "

@@ -105,7 +105,7 @@ def syncer(
         console = Console(highlight=False)
         directory.read_or_make_run_id()  # `join` asks for it before the first learner connects
         log = None if print_log else directory.logs / "syncer.log"
-        with Display(console, directory.path) as display, _logging_to(console, log):
+        with Display(console, directory.path, explains_batch=True) as display, _logging_to(console, log):
             announce_algorithm(config, display.message)
             display.message("Starting the syncer...")
             if no_tls and not is_loopback(host):

@@ -99,10 +99,16 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
             "tokens merged: work was lost, the data ran out or a learner stopped early. See the logs."
         )
         return lines
+    if status.recipe_steps and status.progress is not None and status.progress < 1 - LENGTH_TOLERANCE:
+        lines.append(
+            f"Training ended before the last step, with {status.progress:.0%} of the recipe's steps merged: work was "
+            "lost, the data ran out or a learner stopped early. See the logs."
+        )
+        return lines
     has_ended_early = status.outer_step < (status.total_steps or 0)
     if has_ended_early:
         lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
-    if interrupted and not has_ended_early and not status.total_tokens:
+    if interrupted and not has_ended_early and not (status.total_tokens or status.recipe_steps):
         lines.append(
             f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned. To make up "
             "for them, extend it."

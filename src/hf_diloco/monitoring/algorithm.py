@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from hf_diloco.core.given_settings import implied_settings
 from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig, given_settings
@@ -27,6 +27,15 @@ def announce_algorithm(config: SyncerConfig, message: Callable[..., None]) -> No
         if "weight_decay_exponent" in implied:
             notice += " A resume cannot change the scaling of the weight decay."
         message(notice, "yellow")
+
+
+def combined_batch_notice(batch_tokens: Sequence[int]) -> str:
+    """Explain what several learners, with these tokens in each step, do to a script without ``--recipe-learners``."""
+    return (
+        f"With {len(batch_tokens)} learners, the combined batch is about {sum(batch_tokens):,} tokens instead of "
+        f"{batch_tokens[0]:,}. If the script was tuned on one machine, start the run with --recipe-learners 1, which "
+        "shares its batch and its length among the learners."
+    )
 
 
 def _flag(name: str) -> str:

@@ -15,6 +15,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from hf_diloco.monitoring.algorithm import combined_batch_notice
 from hf_diloco.monitoring.formatting import (
     MISSING,
     cells,
@@ -55,11 +56,13 @@ _NO_LEARNERS_HINT = "A learner connects after it has loaded its model and data."
 class Display:
     """Context manager that shows the status as a live table on a terminal, and as periodic log lines otherwise.
 
-    If ``run_dir`` is given, the table's footer shows the command for adding a learner to that run.
+    If ``run_dir`` is given, the table's footer shows the command for adding a learner to that run. With
+    ``explains_batch``, it says once what the combined batch has become.
     """
 
-    def __init__(self, console: Console, run_dir: Path | None = None) -> None:
+    def __init__(self, console: Console, run_dir: Path | None = None, *, explains_batch: bool = False) -> None:
         self.console = console
+        self._is_batch_notice_due = explains_batch
         self._footer = (
             f"To add a learner: hf-diloco status {shlex.quote(str(shorter(run_dir)))} --join" if run_dir else ""
         )
@@ -90,6 +93,9 @@ class Display:
         status = as_status(status)
         if not status:
             return
+        if self._is_batch_notice_due and len(status.batch_tokens) > 1:
+            self._is_batch_notice_due = False
+            self.message(combined_batch_notice(status.batch_tokens))
         if self._live:
             self._follow_resize(self._live)
             if status != self._last_status:

@@ -107,6 +107,7 @@ class Status(Struct, kw_only=True):
     outer_step: Annotated[int, _help("Global step of the run.")] = 0
     total_steps: Annotated[int | None, _help("Global step at which the run ends.")] = None
     total_tokens: Annotated[int | None, _help("Length of the run, if it is set in tokens.")] = None
+    recipe_steps: Annotated[int | None, _help("Length of the run, if it is set in steps of a recipe.")] = None
     total_epochs: Annotated[float | None, _help("Length of the run, if it is set in epochs.")] = None
     progress: Annotated[float | None, _help("Share of the run's steps, epochs or tokens that is done.")] = None
     ends_in_seconds: Annotated[float | None, _help("Estimated time remaining in seconds.")] = None
@@ -156,7 +157,9 @@ class Status(Struct, kw_only=True):
     written_at: Annotated[float | None, _help("Unix time of the last status of an unresponsive syncer.")] = None
     participation: Annotated[float | None, _help("Share of the training learners that recent merges included.")] = None
     participation_warning: str | None = None  # the cause and the remedy, if the share since the syncer started is low
-    batch_growth: Annotated[float | None, _help("Combined batch of the learners, relative to the recipe's.")] = None
+    batch_growth: Annotated[float | None, _help("Mean combined batch, relative to the recipe's.")] = None
+    # Without a recipe, these are the mean tokens in a step of each working learner, once all have reported.
+    batch_tokens: list[int] = field(default_factory=list)
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
     seconds_since_merge: Annotated[float | None, _help("Time without a merge. Grows while the run is stalled.")] = None
     stalled_because: str | None = None  # the cause and the remedy, in the state "silent"

@@ -16,6 +16,8 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
 from hf_diloco.storage.mirror.background import Mirror
+from hf_diloco.storage.run_length import Unit
+from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.syncer.history.resumption import Resumption
@@ -119,6 +121,9 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.outer_step = run.outer_step
     status.progress = run.progress.share(now)
     status.total_epochs = run.run_spec.num_epochs
+    _describe_recipe(status, run.run_spec)
+    if config.recipe_learners is None and all(member.steps for member in run.rounds.members.connected()):
+        status.batch_tokens = [round(one.tokens / one.steps) for one in run.rounds.members.working if one.tokens]
     status.total_steps = run.run_spec.last_step
     progress_per_second = run.ledger.rate("progress", status.progress, now)
     if progress_per_second is not None and progress_per_second > 0:
@@ -150,6 +155,15 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.upload_bytes_per_second = _rate(member.upload_meter.seconds_per_byte)
             learner.download_bytes_per_second = _rate(member.download_seconds_per_byte)
     return msgspec.structs.replace(status, **run.rounds.waits_for(now))
+
+
+def _describe_recipe(status: Status, run_spec: RunSpec) -> None:
+    if run_spec.length.unit is Unit.RECIPE_STEPS:
+        status.recipe_steps = run_spec.config.total_steps
+    first_step = run_spec.hello.resumed_at
+    reached = run_spec.recipe_steps_after(status.tokens.merged + status.tokens.pending)
+    if run_spec.reported_tokens and reached is not None and status.outer_step > first_step:
+        status.batch_growth = round((reached - first_step) / (status.outer_step - first_step), 2)
 
 
 def _rate(seconds_per_byte: float | None) -> float | None:
