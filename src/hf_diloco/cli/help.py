@@ -18,7 +18,7 @@ COMMAND_GROUPS = {
 COMMON_OPTIONS = {
     "launch": (
         "num_learners", "gpus_per_learner", "accelerate_config", "run_dir", "resume", "restart", "epochs", "module",
-        "recipe_learners", "listen", "preset", "eval_every", "mirror",
+        "recipe_learners", "listen", "eval_every", "mirror",
     ),
     "syncer": (
         "run_dir", "listen", "advertise", "expected_learners", "total_steps", "total_tokens", "preset", "eval_every",
