@@ -69,6 +69,7 @@ class MeasuringLearners(ScriptedLearners):
         self._rounding: ms.Rounding | None = None
         self._num_rounded = 0
         self._checkpoint_step = 0
+        self._is_warm = False
         self._first: tuple[int, int] | None = None
         self._set_checkpoint_clock()
         # These learners wait for the syncer, which must not take them for idle on a slow disk.
@@ -80,8 +81,10 @@ class MeasuringLearners(ScriptedLearners):
         is_due = saver.Saver.is_due
 
         def is_due_by_steps(own: saver.Saver, now: float) -> bool:
-            is_warm = self._step > NUM_FRAGMENTS and not self._checkpoint_step
-            return is_warm or is_due(own, self._seconds())
+            if self._step > NUM_FRAGMENTS and not self._is_warm:
+                self._is_warm = True
+                return True
+            return is_due(own, self._seconds())
 
         saver.Saver.is_due = is_due_by_steps
 
@@ -90,10 +93,12 @@ class MeasuringLearners(ScriptedLearners):
         return 1e9 + self._step * self._options.step_seconds
 
     def receive(self, timeout_seconds: float) -> Any:
-        # No merge overlaps with a checkpoint, so that a cycle has exact ends.
+        # The learners pause during a checkpoint, so that a cycle has exact ends. The event loop must go on, because
+        # the checkpoint may be waiting for it to commit a merge.
         for thread in threading.enumerate():
             if thread.name == "hf-diloco checkpoint":
-                thread.join()
+                thread.join(timeout_seconds)
+                return None
         step = max(checkpoints_by_step(self._directory.checkpoints), default=0)
         if step > self._checkpoint_step:
             self._checkpoint_step = step
