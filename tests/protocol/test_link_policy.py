@@ -79,10 +79,20 @@ def test_fixed_format_is_kept(config):
     assert {plan.download_format, *(one.wire_format for one in plan.uploads.values())} == {config.wire_format}
 
 
-@pytest.mark.parametrize(("num_fast", "num_slow"), [(2, 2), (3, 1), (2, 8)])
+@pytest.mark.parametrize(("num_fast", "num_slow"), [(2, 2), (3, 1)])
 def test_slow_links_do_not_change_the_merges_of_the_others(num_fast, num_slow):
     plan = plan_links(SyncerConfig(), links(*[1000] * num_slow, *[1] * num_fast))
     assert (plan.download_format, plan.interval, plan.uploads[0].is_awaited) == ("bf16", 24, False)
+
+
+@pytest.mark.parametrize(("rate", "interval"), [(2.4, 24), (2.5, 156)])
+def test_slow_link_sets_the_interval_if_most_of_the_work_is_behind_it(rate, interval):
+    plan = plan_links(SyncerConfig(), links(1, 1, 1000), rates={0: 1, 1: 1, 2: rate})
+    assert round(plan.interval) == interval
+
+
+def test_two_fast_links_wait_for_eight_slow_ones():
+    assert len(plan_links(SyncerConfig(), links(1, 1, *[1000] * 8)).pace_setters) == 10
 
 
 @pytest.mark.parametrize(("share", "can_help"), [(0.99, False), (1.01, True)])

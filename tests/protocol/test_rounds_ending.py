@@ -208,6 +208,20 @@ def test_syncer_waits_for_a_long_download_until_the_learner_falls_silent():
     assert syncer.rounds.done(1100.0)
 
 
+@pytest.mark.parametrize(
+    ("download_seconds", "preempted", "ends_at"), [(50, False, 600), (50, True, 10), (0, False, 10)]
+)
+def test_syncer_waits_for_a_slow_final_download_that_was_interrupted(download_seconds, preempted, ends_at):
+    syncer = at_last_rounds(1, link_timeout_seconds=10)
+    drain(syncer)
+    syncer.save().rounds.traffic.model_bytes = 100
+    syncer.rounds.members[0].download_seconds_per_byte = download_seconds / 100
+    syncer.send(0, ms.Goodbye(reason="", for_good=False, preempted=preempted))
+    assert not syncer.rounds.done(ends_at - 1)
+    assert syncer.tick(ends_at - 1).rounds.wake_at == ends_at
+    assert syncer.rounds.done(ends_at)
+
+
 def test_syncer_shutdown_times_out_on_unresponsive_learner():
     syncer = Syncer(1, link_timeout_seconds=10)
     syncer.step(0, 20, finished=True)

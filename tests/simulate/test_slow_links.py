@@ -203,8 +203,8 @@ def test_run_adapts_to_the_link_of_the_syncer(monkeypatch):
     """Each learner alone could send int4 every 24 steps, but all four share one link."""
     shared, channel = {}, virtual_learner.Channel
 
-    def shared_channel(generator, *, is_upload):
-        return shared.setdefault(is_upload, channel(generator, is_upload=is_upload))
+    def shared_channel(generator, *, is_upload, **options):
+        return shared.setdefault(is_upload, channel(generator, is_upload=is_upload, **options))
 
     monkeypatch.setattr(virtual_learner, "Channel", shared_channel)
     run = Run([60] * 4, 400).finish()

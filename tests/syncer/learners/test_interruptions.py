@@ -13,10 +13,10 @@ STEADY = Speed(step_seconds=10.0)
 BREAKS_EVERY = 35  # seconds
 
 
-def with_breaking_link(num_learners, breaks_until, data=None, **length):
+def with_breaking_link(num_learners, breaks_until, data=None, record=lambda kind, **fields: None, **length):
     """Return a run whose last learner, after a few steps, loses each connection before an upload can finish."""
     config = SyncerConfig(num_fragments=1, sync_every=4, wire_format="fp32", expected_learners=num_learners, **length)
-    run = VirtualRun(config, [Counting() for _ in range(num_learners)], [STEADY] * num_learners, data=data)
+    run = VirtualRun(config, [Counting() for _ in range(num_learners)], [STEADY] * num_learners, record, data=data)
     last = num_learners - 1
     slow = Speed(step_seconds=10.0, upload_bytes_per_second=1)  # an update has 64 bytes
     run.at(55, lambda: run.set_speed(last, slow))
@@ -52,6 +52,14 @@ def test_learner_takes_part_again_once_a_connection_lasts():
     assert not run.syncer.rounds.members[1].can_help
     run.run()
     assert run.syncer.ledger.account(1).tokens_merged > 2 * tokens_before
+
+
+def test_warning_names_the_breaking_connections():
+    texts = []
+    run = with_breaking_link(2, 600, record=lambda kind, text="", **fields: texts.append(text), total_steps=120)
+    run.run(until=600)
+    (warning,) = (text for text in texts if "to help" in text)
+    assert "connections keep breaking" in warning
 
 
 def test_lone_learner_keeps_its_work():

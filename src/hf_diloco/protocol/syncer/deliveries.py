@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import FINISHED, Activity
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member, Members
@@ -59,6 +60,10 @@ class Deliveries:
         work = self._workload.share_left(member, now)
         if member.can_help and member.steps:
             settled_steps = max(min(held.merged_steps for held in member.fragments), member.discarded_steps)
+            # Steps that it took alone have used up the schedule, so the others would not repeat them.
+            spent_share = (member.alone_at_step - settled_steps) * self._workload.share_of_step(member)
+            if self._workload.counts_steps and spent_share > LENGTH_TOLERANCE:
+                return False
             work += max(member.steps - settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
                 num_left = sum(member.fragments[index].merged_steps < member.steps for index in member.to_merge)
@@ -71,11 +76,12 @@ class Deliveries:
         seconds -= config.overlap_steps * self._traffic.step_seconds
         if seconds <= 0 or not accepts_late_updates(config):
             return []
-        quicker = [
-            other
-            for other in self._members.connected()
-            if other is not member and _takes_work(other, now) and self._delivery_seconds(other) < seconds
-        ]
+        # A learner that is set aside does not return for a pause or a reconnection of the others.
+        others = self._members.expected(now)
+        if member.can_help:
+            others = [other for other in self._members.connected() if _is_alive(other, now)]
+        others = [other for other in others if other is not member and _takes_work(other)]
+        quicker = [other for other in others if self._delivery_seconds(other) < seconds]
         quicker = [other for other in quicker if self._workload.shares_data(member, other)]
         return quicker if len(quicker) >= config.min_quorum else []
 
@@ -99,8 +105,11 @@ class Deliveries:
         return max(amounts) if self._workload.counts_steps else sum(amounts)
 
 
-def _takes_work(member: Member, now: float) -> bool:
-    """Return whether a learner has a known speed and link, and trains whatever is left, if only after an evaluation."""
-    is_known = member.tokens > 0 and not member.upload_meter.is_probing
-    is_alive = member.present(now) or now < member.alive_at + IDLE_SECONDS
-    return is_known and is_alive and member.takes_work
+def _takes_work(member: Member) -> bool:
+    """Return whether a learner has a known speed and link, and trains whatever is left."""
+    return member.tokens > 0 and not member.upload_meter.is_probing and member.takes_work
+
+
+def _is_alive(member: Member, now: float) -> bool:
+    """Return whether a learner trains, or will after an evaluation."""
+    return member.present(now) or now < member.alive_at + IDLE_SECONDS

@@ -11,6 +11,7 @@ from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.member_states import (
     FINISHED,
+    IN_ROUNDS,
     LINKED,
     RELEASED,
     STARTED,
@@ -83,6 +84,17 @@ class Ending:
         if message.is_early_stop:
             self._stopped_early_at = now
 
+    def record_lost_download(self, member: Member, now: float) -> None:
+        """Record that a slow link has broken. At the end of a run, its learner gets time to resume the download."""
+        is_at_end = self.phase is not RunPhase.TRAINING or member.activity in FINISHED
+        if is_at_end and member.instruction in IN_ROUNDS and member.can_help:
+            member.awaited_until = now + _LONG_PAUSE_SECONDS
+
+    @property
+    def has_stopped_early(self) -> bool:
+        """Whether the script of a learner has considered the training done."""
+        return self._stopped_early_at > -math.inf
+
     def stop_stragglers(self, now: float) -> list[Send]:
         """Stop any learners that are still training ``finish_wait_seconds`` after one has completed the run."""
         if self._finish_at is None:
@@ -97,7 +109,7 @@ class Ending:
 
     def _check_finished(self, now: float) -> None:
         """Begin to end the run if a learner has completed it. After an earlier end, the others continue."""
-        finished = [member for member in self._members.present if member.activity in FINISHED]
+        finished = [member for member in self._members.present if member.activity in FINISHED and member.can_help]
         are_last = all(member.activity in FINISHED or not member.can_help for member in self._members.present)
         needed = 1 - LENGTH_TOLERANCE if are_last else 1
         for member in finished:
@@ -157,6 +169,8 @@ class Ending:
             return math.inf
         deadlines = []
         for member in self._unfinished():
+            if self.has_stopped_early and not member.can_help:
+                continue
             heard_at = max(member.absent_since, member.linked_at, member.alive_at, member.progressed_at or 0.0)
             if member.connection in LINKED:
                 deadlines.append(heard_at + max(RETURN_SECONDS, IDLE_STEPS * member.step_seconds))
@@ -195,10 +209,14 @@ class Ending:
         return all(
             member.connection is Connection.LEFT
             or (member.instruction in RELEASED and now - member.released_at >= timeout)
-            or (member.connection not in LINKED and now - member.absent_since >= timeout)  # it may lack its release
+            or (member.connection not in LINKED and now >= self._returns_by(member))
             or ((member.hangs(now) or member.standing is Standing.UNSTEADY) and now >= self._waits_until(member))
             for member in self._members.values()
         )
+
+    def _returns_by(self, member: Member) -> float:
+        """Return the time at which to stop waiting for a disconnected learner, which may lack its release."""
+        return max(member.absent_since + self._config.link_timeout_seconds, member.awaited_until)
 
     def _waits_until(self, member: Member) -> float:
         """Return the time at which to stop waiting for a learner that is connected but unresponsive."""
@@ -213,7 +231,8 @@ class Ending:
         """Return the times at which to stop stragglers, or to give up on unresponsive learners."""
         if self.phase is RunPhase.FINISHED:
             linked = [member for member in self._members.connected() if member.instruction not in RELEASED]
-            return [self._waits_until(member) for member in linked]
+            absent = [member for member in self._members.values() if member.connection is Connection.ABSENT]
+            return [*map(self._waits_until, linked), *map(self._returns_by, absent)]
         if self.phase is not RunPhase.TRAINING:
             return []
         if self._finish_at is None:

@@ -3,8 +3,9 @@
 Precision is cheap to give up and freshness is not (benchmarks/network/worth.py). So the interval grows only when the
 smallest format does not fit, and a finer format is used only if it leaves the link idle for most of the interval.
 
-The fastest links set the interval. A learner with a slower upload takes part in fewer merges, and one with a slower
-download lags (see downloads.py). Neither changes the formats or the interval of the others.
+The fastest links set the interval, as long as their learners do about half of the work. A learner with a slower upload
+takes part in fewer merges, and one with a slower download lags (see downloads.py). Neither changes the formats or the
+interval of the others.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ MAX_LOAD = 0.9  # the part of an interval that transfers may occupy a link for
 _MAX_LOADS = {"bf16": 0.125, "int8": 0.25, "int4": 0.8}  # the same for choosing a finer format
 _MIN_ROUND_TRIPS = 1.5  # per interval; with few fragments, a fragment's upload and download cannot overlap
 _SIMILAR = 1.5  # a link that needs at most this many times the interval of the fastest ones counts as one of them
-MAX_STRETCH = 8.0  # a learner that needs more times the interval of the fastest ones cannot help
+MAX_STRETCH = 8.0  # a learner that needs more times the interval of the fastest ones is used only if it is kept
+# The learners that set the interval do at least this share of the work. It leaves room for noise in an even split.
+_MIN_PACE_SHARE = 0.45
 _HYSTERESIS = 1.3  # by which a measurement must pass a threshold to undo an earlier choice
 
 
@@ -90,6 +93,9 @@ def plan_links(
     idle: Collection[int] = (),
     *,
     num_parameters: int = 0,
+    rates: Mapping[int, float] | None = None,
+    kept: Collection[int] = (),
+    had_others: bool = False,
 ) -> LinkPlan:
     """Choose the formats and intervals that the settings leave open.
 
@@ -100,17 +106,21 @@ def plan_links(
         wanted_interval: The interval on unlimited links, which is below ``sync_every`` early in a run.
         idle: The learners that are joining or pausing. They download merges, but cannot set the pace.
         num_parameters: The number of trainable parameters, which limits the format of the downloads.
+        rates: The tokens per second of each learner that is not idle. By default, all are equally fast.
+        kept: The learners whose work is used however slow their links are.
+        had_others: Whether more than one learner has joined the run, even if only one is left.
     """
     previous = previous or LinkPlan(config.wire_format, config.sync_every)
     if len(links) == len(idle):
         return previous
     # A lone learner gains nothing from frequent merges, and its result should equal plain training.
-    is_alone = len(links) == config.expected_learners == 1
+    is_alone = len(links) == config.expected_learners == 1 and not had_others
     fixed_format = None if config.is_automatic("wire_format") and not is_alone else config.wire_format
     smallest = fixed_format or SMALLEST_FORMAT
 
     needs = {who: link.interval(smallest, smallest, config.num_fragments) for who, link in links.items()}
-    pace_setters = _pace_setters(config, {who: need for who, need in needs.items() if who not in idle}, previous)
+    active_needs = {who: need for who, need in needs.items() if who not in idle}
+    pace_setters = _pace_setters(config, active_needs, rates or dict.fromkeys(links, 1.0), kept, previous)
     interval = max(config.sync_every, *(needs[who] for who in pace_setters))
 
     # Each lagging learner costs the syncer a copy, so at least half of the pace setters keep up.
@@ -122,7 +132,8 @@ def plan_links(
     intervals = {}
     for who, link in links.items():
         before = previous.uploads[who].wire_format if who in previous.uploads else config.wire_format
-        formats[who] = fixed_format or finest_format(link.upload / interval, before)
+        # A finer format would fill a longer interval, but the end of the run waits for the last upload.
+        formats[who] = fixed_format or finest_format(link.upload / config.sync_every, before)
         own_format = fixed_format or min(finest_format(link.download / interval), shared_format, key=relative_size)
         intervals[who] = link.interval(formats[who], own_format, config.num_fragments)
     min_interval = max(intervals[who] for who in pace_setters)
@@ -138,22 +149,49 @@ def plan_links(
         if who in pace_setters or (intervals[who] <= current_interval and upload_steps[who] <= max_upload_steps):
             uploads[who] = UploadPlan(formats[who], interval)
         else:
-            speedup = needs[who] / max_interval if needs[who] > max_interval else None
+            speedup = needs[who] / max_interval if needs[who] > max_interval and who not in kept else None
             uploads[who] = UploadPlan(formats[who], interval * math.ceil(intervals[who] / interval), False, speedup)
     return LinkPlan(shared_format, interval, min_interval, uploads, pace_setters)
 
 
-def _pace_setters(config: SyncerConfig, needs: Mapping[int, float], previous: LinkPlan) -> frozenset[int]:
-    """Return the learners with the fastest links, given the interval that each needs. They include a quorum."""
+def _pace_setters(
+    config: SyncerConfig,
+    needs: Mapping[int, float],
+    rates: Mapping[int, float],
+    kept: Collection[int],
+    previous: LinkPlan,
+) -> frozenset[int]:
+    """Return the learners that set the interval, given the one that each needs. They include a quorum."""
     if not accepts_late_updates(config):
         return frozenset(needs)
-    ordered = sorted(needs.values())
-    reference = ordered[: config.min_quorum][-1]
-    second = ordered[:2][-1]
+    ordered = sorted(needs, key=lambda who: needs[who])
+    reference = needs[ordered[: config.min_quorum][-1]]
+    if not config.is_automatic("sync_every"):
+        return _similar(needs, reference, previous)
+
     # The fastest learner waits for the second, because joint merges are better than merges of one learner.
-    max_stretch = MAX_STRETCH * (_HYSTERESIS if len(previous.pace_setters) > 1 else 1.0)
-    if config.is_automatic("sync_every") and second <= max_stretch * max(reference, config.sync_every):
-        reference = max(reference, second)
+    first, second = ordered[0], ordered[:2][-1]
+    margin = _HYSTERESIS if len(previous.pace_setters) > 1 else 1.0
+    is_within_reach = needs[second] <= MAX_STRETCH * margin * max(reference, config.sync_every)
+    is_peer = second in kept and rates[second] * margin >= _MIN_PACE_SHARE * (rates[first] + rates[second])
+    if is_within_reach or is_peer:
+        reference = max(reference, needs[second])
+
+    # The others are only averaged in, which gains less from their work than a longer interval for all.
+    max_need = MAX_STRETCH * max(reference, config.sync_every)
+    used = [who for who in ordered if who in kept or needs[who] <= max_need]
+    total_rate = sum(rates[who] for who in used)
+    quicker_rate = 0.0
+    for who in used:
+        margin = _HYSTERESIS if who in previous.pace_setters else 1.0
+        if needs[who] > config.sync_every and quicker_rate < _MIN_PACE_SHARE * margin * total_rate:
+            reference = max(reference, needs[who])
+        quicker_rate += rates[who]
+    return _similar(needs, reference, previous)
+
+
+def _similar(needs: Mapping[int, float], reference: float, previous: LinkPlan) -> frozenset[int]:
+    """Return the learners that need an interval of about ``reference`` or less."""
     similar = {who for who, need in needs.items() if need <= _SIMILAR * reference}
     borderline = {who for who, need in needs.items() if need <= _SIMILAR * _HYSTERESIS * reference}
     return frozenset(similar | (borderline & previous.pace_setters))

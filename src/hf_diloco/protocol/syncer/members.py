@@ -102,6 +102,7 @@ class Member:
     absent_since: float = 0.0  # when it last disconnected
     absent_because: str = ""  # why it last disconnected
     released_at: float = 0.0
+    awaited_until: float = -math.inf  # if it lost its connection while it fetched the final parameters
     global_step: int = 0
     steps: int = 0
     step_seconds: float = 1.0
@@ -121,6 +122,8 @@ class Member:
     download_seconds_per_byte: float | None = None  # as it last reported
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
+    kept_up_to: float = -math.inf  # the `link_seconds_per_byte` up to which it is not set aside as too slow
+    alone_at_step: int = 0  # its latest inner step during which no other learner worked
     was_told_standing: bool = False  # that it is set aside
     probed_at: float = -math.inf  # if it is set aside, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
@@ -161,6 +164,16 @@ class Member:
     @property
     def is_hung(self) -> bool:
         return self.standing is Standing.HUNG
+
+    @property
+    def link_seconds_per_byte(self) -> float:
+        """The time per byte in the slower direction of the learner's link."""
+        return max(self.upload_meter.seconds_per_byte or 0.0, self.download_seconds_per_byte or 0.0)
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the run has decided to use the learner's work over its present link."""
+        return self.link_seconds_per_byte <= self.kept_up_to
 
     @property
     def takes_work(self) -> bool:
@@ -269,7 +282,7 @@ class Members(dict[int, Member]):
         self.present = [member for member in self.values() if member.present(now)]
         helping = [member for member in self.present if member.takes_work]
         if len(helping) < self._config.min_quorum:
-            helping = self.present
+            helping = [member for member in self.present if member.can_help]
         self.pace_candidates = [one for one in helping if one.activity not in OUT_OF_WORK] or helping
         first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
@@ -345,6 +358,10 @@ class Members(dict[int, Member]):
     def connected(self) -> list[Member]:
         """Return the learners that can be reached."""
         return [member for member in self.values() if member.connection in LINKED]
+
+    def expected(self, now: float) -> list[Member]:
+        """Return the learners that can be reached, or may be about to reconnect."""
+        return [*self.connected(), *(self[learner_id] for learner_id in sorted(self.may_return(now)))]
 
     def deadlines(self) -> list[float]:
         """Return the times at which a request expires, or a learner becomes idle or times out."""

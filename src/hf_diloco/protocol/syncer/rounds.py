@@ -133,7 +133,7 @@ class Rounds:
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
         self._ending = Ending(config, self.members, phase, completion)
         self.deliveries = Deliveries(config, self.members, self.traffic, self._workload)
-        self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending)
+        self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self._workload)
         self.hangs = self._standings.hangs
         self.rivals = Rivals(self.current, self.shares, self.open_rounds)
         self.has_values = recovered is not None
@@ -368,6 +368,7 @@ class Rounds:
         self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
+        member.awaited_until = -math.inf
         self._standings.record_hello(member, now)
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model((shape for _, shape in hello.shapes), hello.size_factor)
@@ -397,6 +398,9 @@ class Rounds:
             member.absent_since = now
             member.absent_because = message.reason
             self._standings.record_goodbye(member, message, now)
+            is_unannounced = member.connection is Connection.CONNECTED and not message.preempted
+            if is_unannounced and self.traffic.model_seconds(member.download_seconds_per_byte):
+                self._ending.record_lost_download(member, now)
         member.transition(Event.LEAVES if message.for_good else Event.DISCONNECTS)
         self._ending.record_goodbye(message, now)
         member.requests.clear()
@@ -421,6 +425,8 @@ class Rounds:
             member.steps = message.steps
             member.tokens = message.tokens
             member.throughput.record(message)
+            if member.can_help and all(other is member for other in self.members.working):
+                member.alone_at_step = member.steps
             member.progressed_at = now
         if message.finished:
             was_stopped_early = member.instruction is Instruction.STOP and self.traffic.upload_seconds(member) > 0

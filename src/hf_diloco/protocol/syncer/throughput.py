@@ -35,6 +35,7 @@ class Throughput:
 
     def __init__(self) -> None:
         self.tokens_per_second: float | None = None
+        self.steps_per_second = 0.0
         self._previous: Progress | None = None
         self._samples: deque[_Sample] = deque(maxlen=_NUM_SAMPLES)
 
@@ -57,7 +58,9 @@ class Throughput:
         self._samples.append(_Sample(num_steps, report.tokens - previous.tokens, seconds))
         max_seconds = _PAUSE_FACTOR * statistics.median_low(sample.step_seconds for sample in self._samples)
         usual = [sample for sample in self._samples if sample.step_seconds <= max_seconds]
-        self.tokens_per_second = sum(one.num_tokens for one in usual) / sum(one.seconds for one in usual)
+        total_seconds = sum(sample.seconds for sample in usual)
+        self.tokens_per_second = sum(sample.num_tokens for sample in usual) / total_seconds
+        self.steps_per_second = sum(sample.num_steps for sample in usual) / total_seconds
 
 
 @dataclass(frozen=True)

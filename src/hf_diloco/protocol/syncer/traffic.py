@@ -21,7 +21,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     relative_size,
 )
 from hf_diloco.protocol.syncer.member_states import FINISHED, Connection, Standing
-from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.members import Member, Members, combined_work
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
 _TOLERANCE = 0.08  # smaller changes of a measurement are ignored; the plan leaves more room than this on each link
@@ -49,6 +49,7 @@ class Traffic:
         self.model_bytes = 0  # in bf16
         self._size_factor = 1.0
         self._links: dict[int, LinkSteps] = {}
+        self._rates: dict[int, float] = {}
         self._planned_for: object = None  # the arguments of the last `plan_links`
         self._refreshed_for: tuple[int, list[int]] | None = None  # the outer step and the pace candidates
 
@@ -59,11 +60,14 @@ class Traffic:
 
     def record(self, member: Member, message: Message, now: float) -> None:
         """Record what the arrival of a message says about a learner's link."""
+        was_kept = member.is_kept
         member.upload_meter.record(message, now)
         if isinstance(message, Stamped) and message.stamp is not None:
             member.download_seconds_per_byte = message.stamp.download_seconds_per_byte
         if isinstance(message, Probe):
             self._refreshed_for = None  # the learner must not be asked before it has a plan
+        if was_kept and not member.is_kept:
+            self._refreshed_for = None  # nor be judged by the plan for its former link
 
     def refresh(self, outer_step: int, wanted_interval: float) -> None:
         """Plan again if the links have changed. ``wanted_interval`` is the merge interval on unlimited links."""
@@ -78,11 +82,25 @@ class Traffic:
         measured = [member for member in self._members.connected() if not member.upload_meter.is_probing]
         links = {member.learner_id: self._link_steps(member) for member in measured}
         idle = links.keys() - candidates
-        if (links, wanted_interval, idle) != self._planned_for:
+        work = combined_work(self._members.pace_candidates)
+        self._rates = {who: _steady(rate, self._rates.get(who, 0.0)) for who, rate in work.rates.items()}
+        kept = {member.learner_id for member in measured if member.is_kept}
+        had_others = len(self._members) > 1
+        arguments = links, wanted_interval, idle, self._rates, kept, had_others
+        if arguments != self._planned_for:
             self._links = links
-            self._planned_for = links, wanted_interval, idle
-            num_parameters = round(self._size_factor * self.model_bytes / 2)
-            self.plan = plan_links(self._config, links, self.plan, wanted_interval, idle, num_parameters=num_parameters)
+            self._planned_for = arguments
+            self.plan = plan_links(
+                self._config,
+                links,
+                self.plan,
+                wanted_interval,
+                idle,
+                num_parameters=round(self._size_factor * self.model_bytes / 2),
+                rates=self._rates,
+                kept=kept,
+                had_others=had_others,
+            )
         self.slow_links = {member.learner_id for member in measured if self._is_slow(member)}
         well_linked = [one for one in self._members.pace_candidates if one.steps and self.upload_plan(one).is_awaited]
         self.copies.refresh(well_linked, self.step_seconds, max(wanted_interval, self.plan.min_interval))
@@ -169,6 +187,8 @@ class Traffic:
     def needed_bytes_per_second(self, member: Member) -> float | None:
         """Return the download rate of a link that is sped up enough for a learner to help, if it cannot help now."""
         speedup = self.upload_plan(member).needed_speedup
+        if member.can_help:
+            return None
         return speedup / member.download_seconds_per_byte if speedup and member.download_seconds_per_byte else None
 
 

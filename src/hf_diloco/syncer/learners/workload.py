@@ -41,4 +41,5 @@ class RunWorkload(Workload):
         return self._measure().share_of_step(member)
 
     def shares_data(self, member: Member, other: Member) -> bool:
-        return not self.counts_epochs or self._data.is_shared(member, other)
+        # Nothing is known about data that the learners sample by themselves.
+        return self._data.num_datasets == 0 or self._data.is_shared(member, other)

@@ -1,0 +1,96 @@
+"""Tests in virtual time that the work of each machine decides who takes part, and not only its link."""
+
+import math
+from functools import partial
+
+import pytest
+from pairs.jobs import Incident, Job, Machine
+from pairs.runs import JobRun
+
+from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.member_states import Standing
+
+pytestmark = pytest.mark.fast
+
+
+def machine(upload_seconds=0.0, **fields):
+    fields = {"step_seconds": 1.0, "num_examples": 10_000, **fields}
+    return Machine(upload_seconds=upload_seconds, download_seconds=upload_seconds / 5, **fields)
+
+
+def start(*machines, unit="epochs", length=1):
+    return JobRun(Job(unit=unit, length=length, machines=machines, num_fragments=4))
+
+
+def standings_until(run, seconds):
+    """Return the successive standings of learner 1."""
+    history = [Standing.COUNTS]
+    for until in range(math.ceil(run.now) + 1, seconds):
+        run.run(until)
+        if (standing := run.syncer.rounds.members[1].standing) is not history[-1]:
+            history.append(standing)
+    return history
+
+
+@pytest.mark.parametrize(("speed", "is_kept"), [(1.0, False), (1.1, True), (4.0, True)])
+def test_machine_displaces_no_more_work_than_it_brings(speed, is_kept):
+    run = start(machine(step_seconds=speed), machine(1600))
+    assert standings_until(run, 130) == [Standing.COUNTS, *[Standing.TOO_SLOW] * (not is_kept)]
+    assert run.link_plan.interval == pytest.approx(250 if is_kept else 24, rel=0.15)
+
+
+def test_slow_links_are_kept_if_they_are_stronger_together():
+    run = start(machine(batch_size=3), machine(1600, batch_size=2), machine(1600, batch_size=2))
+    assert standings_until(run, 90) == [Standing.COUNTS]
+    assert run.link_plan.pace_setters == {0, 1, 2}
+
+
+def test_machine_that_comes_late_displaces_no_other():
+    run = start(machine(start_seconds=90), machine(1600))
+    assert standings_until(run, 130) == [Standing.COUNTS]
+
+
+def test_only_reader_of_a_dataset_is_merged_however_slow_its_link():
+    run = start(machine(num_examples=80), machine(1500, dataset="own", num_examples=40))
+    run.run(2000)
+    assert run.is_over
+    assert [dataset.num_unread for dataset in run.syncer.data.coverage()] == [0, 0]
+
+
+@pytest.mark.parametrize("kind", ["pause", "preemption"])
+def test_learner_that_is_set_aside_does_not_spend_the_schedule(kind):
+    run = start(machine(incident=Incident(kind, 70, 70)), machine(1800), unit="steps", length=150)
+    run.run(2000)
+    assert run.is_over
+    assert run.syncer.ledger.tokens_merged >= 150
+
+
+def test_learner_that_has_taken_over_stays_when_the_other_returns():
+    run = start(machine(incident=Incident("crash", 90, 50)), machine(1600))
+    assert standings_until(run, 160) == [Standing.COUNTS, Standing.TOO_SLOW, Standing.COUNTS]
+
+
+def test_survivor_keeps_the_small_format():
+    run = start(machine(260, num_examples=160), machine(260, num_examples=160, incident=Incident("quit", 40)))
+    run.run(2000)
+    assert run.link_plan.uploads[0].wire_format == "int2"
+    assert run.saved_at - run.processes[0].milestones.last_step_at < 60
+
+
+@pytest.mark.parametrize("is_early_stop", [True, False])
+def test_learner_that_is_set_aside_takes_over_unless_the_training_is_done(is_early_stop):
+    run = start(machine(), machine(1600))
+    assert standings_until(run, 100)[-1] is Standing.TOO_SLOW
+    num_examples = run.models[1].num_examples
+    run.processes[0].exit()
+    run.after(0.0, partial(run.receive, run.processes[0], ms.Goodbye(reason="", is_early_stop=is_early_stop), None))
+    run.run(115)
+    assert run.is_over == is_early_stop
+    assert (run.models[1].num_examples == num_examples) == is_early_stop
+
+
+@pytest.mark.parametrize("first_upload", [0, 1040])
+def test_four_home_links_are_merged_together(first_upload):
+    run = start(machine(first_upload), *[machine(1040)] * 3)
+    assert standings_until(run, 70) == [Standing.COUNTS]
+    assert run.link_plan.pace_setters == {0, 1, 2, 3}
