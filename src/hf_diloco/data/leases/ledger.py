@@ -15,7 +15,7 @@ from itertools import chain
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import Span, Spans, SpanSet, size_of
-from hf_diloco.data.leases import skipping
+from hf_diloco.data.leases import pacing, skipping
 from hf_diloco.data.leases.blame import Blame
 from hf_diloco.data.leases.catalog import Catalog
 from hf_diloco.data.leases.coverage import Coverage
@@ -164,12 +164,17 @@ class DataLedger:
         revoked = tuple(reader.held) if is_set_aside else self._lost_by(learner_id, peers)
         reader.held.remove(revoked)
         taken = self._taken_of(reader.dataset)
-        num_allowed = max(self._limit(learner_id, peers, max_steps) - size_of(reader.held), 0)
+        paced_steps = self._steps_in_time(learner_id, peers, members, now)
+        max_held = self._limit(learner_id, peers, min(max_steps, paced_steps))
+        # The reader of a stream would have to start again from its beginning to fill the gap.
+        if max_held < math.inf and data.spec.order != "stream":
+            revoked += pacing.surplus(reader, paced_steps)
+        num_allowed = max(max_held - size_of(reader.held), 0)
         if is_limited := num_allowed < request.num_wanted:
             request = replace(request, num_wanted=int(num_allowed))
         demand = Demand(learner_id, request, peers, taken, lambda is_last: self._trial(learner_id, is_last=is_last))
         offer = Offer((), (), is_scarce=True) if is_set_aside else self._maps[reader.dataset].offer(demand)
-        offer = offer._replace(is_scarce=offer.is_scarce or is_limited)
+        offer = offer._replace(is_scarce=offer.is_scarce or is_limited or not num_allowed)
         for lease in offer.leases:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
@@ -186,6 +191,19 @@ class DataLedger:
             watched=data.quarantine.announced(reader.held),
             **offer._asdict(),
         )
+
+    def _steps_in_time(
+        self, learner_id: int, peers: Mapping[int, Reader], members: Mapping[int, Member], now: float
+    ) -> float:
+        """Return how many more steps a learner can take before faster machines have completed its dataset."""
+        reader = peers[learner_id]
+        if not self._datasets[reader.dataset].spec.num_epochs or learner_id not in members:
+            return math.inf
+        others = [members[who] for who in peers if who != learner_id and who not in self._held_back]
+        training = [other for other in others if other.present(now)]
+        if not training:
+            return math.inf
+        return pacing.steps_in_time(members[learner_id], training, self._num_left()[reader.dataset] / reader.step_size)
 
     def _limit(self, learner_id: int, peers: Mapping[int, Reader], max_steps: float) -> float:
         """Return how many positions a learner may hold, and record whether that leaves it without any.
