@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from pairs.checks import problems_of, run_pair
-from pairs.jobs import Job, Machine, draw_pair
+from pairs.jobs import Job, Machine
 
 pytestmark = pytest.mark.fast
 
