@@ -24,11 +24,11 @@ from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoError, OtherRankError
 from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.scatter import Background, Scatter, Spans, Transfer
+from hf_diloco.protocol.learner.copy_budget import MAX_PLANNED_OPERATIONS, max_planned_operations
 from hf_diloco.protocol.learner.state import Operation, OperationKind
 from hf_diloco.protocol.schedule import Schedule
 
-_MIN_WINDOW = 8  # operations that may be planned and not yet executed; more with many fragments
-_WINDOW = 128  # capacity of a header
+_WINDOW = MAX_PLANNED_OPERATIONS  # capacity of a header
 _FIELDS = 3  # per operation: kind (0: none), fragment index, outer step
 _SCALARS = 4  # at the start of the header: control, steps, tokens, interrupted
 _HELD = slice(_SCALARS, _SCALARS + _WINDOW)  # per pending operation, the number of ranks that received its payload
@@ -142,7 +142,7 @@ class SeveralRanks:
         self.pins_payloads = False
         self._fragment_sizes: Sequence[int] = ()
         self._scatter: Scatter  # set by expect(), before any payload
-        self._window = _MIN_WINDOW
+        self._window = max_planned_operations(0)
         self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the most recent one
         self._arriving: dist.Work | None = None
         self._announced: list[Operation] = []  # in the last header; known on rank 0 only
@@ -168,7 +168,7 @@ class SeveralRanks:
             spans = [json.loads(self._broadcast(content, rank)) for rank in range(self.size)]
         with self._reporting_exits():
             self._scatter = Scatter(self._payloads, fragment_sizes, spans)
-        self._window = min(max(len(fragment_sizes) // 3, _MIN_WINDOW), _WINDOW)
+        self._window = max_planned_operations(len(fragment_sizes))
 
     def agree(self, plan: Plan) -> Plan:
         """Submit ``plan`` and return the plan from the previous step. Raises ``DiLoCoError`` if a rank has exited."""

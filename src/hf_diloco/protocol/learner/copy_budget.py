@@ -13,6 +13,13 @@ BUS_BYTES_PER_SECOND = 25e9  # PCIe 4.0 with 16 lanes
 MAX_STEP_SHARE = 0.05
 # PyTorch never returns pinned memory to the system, and rounds each block up to a power of two.
 MAX_PINNED_BYTES = 1 << 30
+MAX_PLANNED_OPERATIONS = 128
+_MIN_PLANNED_OPERATIONS = 8
+
+
+def max_planned_operations(num_fragments: int) -> int:
+    """Return how many operations the ranks of a learner may have planned and not yet executed."""
+    return min(max(num_fragments // 3, _MIN_PLANNED_OPERATIONS), MAX_PLANNED_OPERATIONS)
 
 
 @dataclass(frozen=True)
@@ -22,6 +29,7 @@ class CopyBudget:
     num_parameters: int
     num_fragments: int
     sync_every: int
+    apply_lag_steps: int = 0  # see `Hello`
 
     @property
     def fragment_bytes(self) -> float:
@@ -39,4 +47,8 @@ class CopyBudget:
         """Return how many fragments per step can be read, and be written again after their merge."""
         round_trip_seconds = 2 * self.fragment_bytes / BUS_BYTES_PER_SECOND
         affordable = MAX_STEP_SHARE * step_seconds / round_trip_seconds
+        if self.apply_lag_steps:
+            # With several ranks, a read is among the planned operations at two boundaries, and a write at 1 + lag.
+            num_boundaries = 2 + (1 + self.apply_lag_steps)
+            affordable = min(affordable, max_planned_operations(self.num_fragments) / num_boundaries)
         return min(max(affordable, self.num_fragments / self.sync_every), float(self.max_copies))

@@ -394,7 +394,9 @@ class LearnerState:
             self._prioritize(OperationKind.WELCOME)  # all ranks need the run's settings
         self.welcome = message
         if self._is_on_accelerator:
-            self._copy_budget = CopyBudget(self._hello.num_parameters, message.num_fragments, message.sync_every)
+            self._copy_budget = CopyBudget(
+                self._hello.num_parameters, message.num_fragments, message.sync_every, self._hello.apply_lag_steps
+            )
 
     def _on_checkpoint_ahead(self, message: ms.CheckpointAhead) -> None:
         self.is_checkpoint_ahead = True
