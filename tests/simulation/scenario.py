@@ -35,6 +35,7 @@ class Scenario:
     tape_part_bytes: int
     links: Quality
     settings: dict[str, Any]  # of the syncer
+    stands_for: int = 0  # the number of parameters on an accelerator whose limits the learners have
     rate_factor: float = 0.5  # for `problem`; at 1, an ordinary boosted merge of a whole interval overshoots
     is_calm: bool = False  # nothing fails: learners only come, go and slow down, and the run is stopped
     has_other_arguments: bool = False  # each learner has a learning rate and a weight decay of its own
@@ -103,10 +104,16 @@ def draw_scenario(seed: int) -> Scenario:
             redial_seconds=min(max(step_seconds / 4, 0.2), 5.0),
         ),
         settings={name: value for name, value in settings.items() if value is not None},
+        stands_for=_draw_size(seed),
         is_calm=is_calm,
         has_other_arguments=rng.random() < 0.5,
         has_second_corpus=data == "table" and not has_bad_example and rng.random() < 0.25,
     )
+
+
+def _draw_size(seed: int) -> int:
+    """Give four seeds in eleven a real size. They keep their few fragments, because each costs CPU time."""
+    return round(log_uniform(random.Random(f"{seed} size"), 150e6, 8e9)) if seed % 11 < 4 else 0
 
 
 def _draw_settings(rng: random.Random, step_seconds: float, num_learners: int) -> dict[str, Any]:

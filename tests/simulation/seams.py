@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import dataclasses
 import fcntl
 import functools
 import logging
@@ -25,6 +26,7 @@ import datasets
 import fsspec
 from greenlet import getcurrent
 
+from hf_diloco.learner.exchange import Exchange
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.monitoring.display import Display
@@ -62,6 +64,15 @@ _POLLING_STEPS = {
 def stretch_polling(step_seconds: float) -> None:
     for name, num_steps in _POLLING_STEPS.items():
         replace(name, num_steps * max(step_seconds, 0.5))
+
+
+def stand_for(num_parameters: int) -> None:
+    """Have the learners announce this size. A training script has no setting for it."""
+
+    def new_exchange(learner_id: int, link: Any, hello: Any, *args: Any, **kwargs: Any) -> Exchange:
+        return Exchange(learner_id, link, dataclasses.replace(hello, stands_for=num_parameters), *args, **kwargs)
+
+    replace("learner.leader:Exchange", new_exchange)
 
 
 def replace(name: str, value: object) -> None:

@@ -53,6 +53,7 @@ def simulate(seed: int | str, directory: Path) -> Outcome:
     scheduler.reset(seed)
     scenario = draw_scenario(seed) if isinstance(seed, int) else endings.scenario_of(seed)
     seams.stretch_polling(scenario.step_seconds)
+    seams.stand_for(scenario.stands_for)
     seams.replace("storage.tape_parts:PART_BYTES", scenario.tape_part_bytes)
     world = World(scenario, random.Random(f"{seed} faults"))
     operator = scheduler.new_process("operator")
