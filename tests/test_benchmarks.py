@@ -8,6 +8,8 @@ from benchmark_runs import BENCHMARKS, figures, run_benchmark
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
+WHOLE_JOB = "whole_job_virtual.py --num-parameters 5000000"  # 4 fragments cost less CPU time than the default 24
+
 
 def scripts_run_by(name):
     return set(re.findall(r'"(\w+\.py)[ "]', Path(__file__).with_name(name).read_text(encoding="utf-8")))
@@ -48,22 +50,22 @@ def test_large_model_benchmark_runs(tmp_path):
 
 @pytest.mark.parametrize("layout", ["cloud", "homes", "together"])
 def test_two_homes_finish_sooner_than_one_machine_and_as_planned(layout, tmp_path):
-    output = run_benchmark(f"whole_job_virtual.py {layout}", tmp_path)
+    output = run_benchmark(f"{WHOLE_JOB} {layout}", tmp_path)
     assert figures(output, "plan expects #") == pytest.approx(figures(output, "written at #"), rel=0.15)
     assert figures(output, "and # until every")[0] > 1.2
     assert 1.5 < figures(output, "The speedup is #,")[0] < 2
 
 
 def test_plan_counts_what_the_learner_beside_the_syncer_trains_during_the_last_uploads(tmp_path):
-    output = run_benchmark("whole_job_virtual.py together --steps 200 --upload-steps 700", tmp_path)
+    output = run_benchmark(f"{WHOLE_JOB} together --steps 200 --upload-steps 700", tmp_path)
     assert figures(output, "plan expects #") == pytest.approx(figures(output, "written at #"), rel=0.15)
 
 
 def test_learners_with_nearly_equal_links_deliver_once_and_together(tmp_path):
-    output = run_benchmark("whole_job_virtual.py cloud --steps 200 --upload-steps 700", tmp_path)
+    output = run_benchmark(f"{WHOLE_JOB} cloud --steps 200 --upload-steps 700", tmp_path)
     assert figures(output, "written at #") == pytest.approx(figures(output, "plan expects #"), rel=0.05)
 
 
 def test_friend_that_would_deliver_too_late_delays_neither_the_model_nor_the_plan(tmp_path):
-    output = run_benchmark("whole_job_virtual.py homes --steps 200 --upload-steps 700", tmp_path)
+    output = run_benchmark(f"{WHOLE_JOB} homes --steps 200 --upload-steps 700", tmp_path)
     assert figures(output, "written at #") + figures(output, "plan expects #") == pytest.approx([200, 200], rel=0.05)

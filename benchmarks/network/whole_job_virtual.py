@@ -1,8 +1,9 @@
 """Measures in virtual time how much sooner home machines finish one epoch than one machine does.
 
 The time runs from the first call of `train()` until the syncer has saved the model, and is counted in steps. A home
-link uploads the model in bf16 in `--upload-steps`, and downloads five times as fast. The default is like 1 B parameters
-at 20 Mbit/s with steps of 3 s. Every host has the base model, and a restarted learner holds it again.
+link uploads the model in bf16 in `--upload-steps`, and downloads five times as fast. The model stands for 1 B
+parameters on accelerators with steps of 3 s, so the default is 20 Mbit/s. Every host has the base model, and a
+restarted learner holds it again.
 Virtual learners send no heartbeats, so one that is still downloading long after the end is given up and never returns.
 
     cloud     the syncer has a fast link, and two learners are at home
@@ -36,11 +37,14 @@ from whole_job_layouts import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, p
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.simulate.real_size import RealSize
 from hf_diloco.simulate.virtual_run import Model, Speed, VirtualRun
+from hf_diloco.storage.run_spec import layout_of
 
 GRID_STEPS = (200, 600, 2000, 6000)
 GRID_UPLOAD_STEPS = (10, 60, 260, 700, 1700)
 STEP_SECONDS = 3.0
+NUM_PARAMETERS = 10**9
 _LINK_SECONDS = 0.02
 
 
@@ -85,19 +89,28 @@ def simulate(
     upload_steps: float,
     *,
     models: Sequence[Model] = (),
-    num_fragments: int = 4,
+    num_parameters: int = NUM_PARAMETERS,
     uploads_base: bool = False,
     seed: int = 0,
 ) -> tuple[Outcome, VirtualRun]:
     """Train one epoch, in which each position is one batch."""
+    num_fragments = layout_of(SyncerConfig(), {"all": (num_parameters,)}).num_fragments
     models = models or [StandIn(num_fragments) for _ in layout.starts]
     settings = {"expected_learners": len(models)} if layout.waits_for_all else {}
-    config = SyncerConfig(num_fragments=num_fragments, **settings)
-    model_bytes = 2 * sum(map(math.prod, models[0].shapes.values()))
-    speeds = speeds_of(layout, model_bytes / (upload_steps * STEP_SECONDS))
+    config = SyncerConfig(**settings)
+    speeds = speeds_of(layout, 2 * num_parameters / (upload_steps * STEP_SECONDS))
     data = DataSpec("batches", "sequential", epoch_size=layout.num_steps, step_size=1, num_epochs=1)
     starts = [start * STEP_SECONDS for start in layout.starts]
-    run = VirtualRun(config, models, speeds, seed=seed, data=data, uploads_base=uploads_base, start_seconds=starts)
+    run = VirtualRun(
+        config,
+        models,
+        speeds,
+        seed=seed,
+        data=data,
+        uploads_base=uploads_base,
+        start_seconds=starts,
+        stands_for=RealSize(num_parameters),
+    )
     if layout.preemption:
         at_share, notice_steps, away_steps = layout.preemption
         preempt = partial(run.preempt, len(models) - 1, notice_steps * STEP_SECONDS, away_steps * STEP_SECONDS)
@@ -111,7 +124,7 @@ def simulate(
         times = marks.started_at, marks.first_step_at, marks.last_step_at, marks.exited_at or math.inf
         in_steps = [None if seconds is None else seconds / STEP_SECONDS for seconds in times]
         stays.append(Stay(process.learner_id, process.progress.counters.steps, *in_steps))
-    planned = planned_steps(layout, upload_steps, model_bytes // 2, num_fragments)
+    planned = planned_steps(layout, upload_steps, num_parameters, num_fragments)
     return Outcome(layout.num_steps, run.saved_at / STEP_SECONDS, stays, planned), run
 
 
@@ -122,7 +135,7 @@ def _has_baseline(layout: Layout) -> bool:
 
 def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) -> str:
     """Return the description of one job, or its cell in the grid."""
-    options = {name: getattr(arguments, name) for name in ("num_fragments", "uploads_base", "seed")}
+    options = {name: getattr(arguments, name) for name in ("num_parameters", "uploads_base", "seed")}
     if arguments.sft:
         import whole_job_sft as sft  # imports Transformers, which takes longer than a run without it
 
@@ -131,12 +144,14 @@ def measure(layout: Layout, upload_steps: float, arguments: argparse.Namespace) 
         losses = sft.compare(run.state.tensors(), layout.num_steps, len(models), arguments.seed)
         extra = f", {losses.progress:.2f}" if arguments.grid else f"\n  {losses}"
     else:
-        outcome, _ = simulate(layout, upload_steps, **options)
+        outcome, run = simulate(layout, upload_steps, **options)
         extra = f", {outcome.plan_error:+.0%}" if arguments.grid else ""
         if arguments.grid and _has_baseline(layout):
             single, _ = simulate(LAYOUTS["single"]._replace(num_steps=layout.num_steps), upload_steps, **options)
             extra += f", {single.written_at / outcome.written_at:.2f}"
-    return f"{outcome.speedup:.2f} ({outcome.return_speedup:.2f}){extra}" if arguments.grid else f"{outcome}{extra}"
+    if arguments.grid:
+        return f"{outcome.speedup:.2f} ({outcome.return_speedup:.2f}){extra} [{run.mean_interval:.0f}]"
+    return f"{outcome}{extra}\n  The mean interval is {run.mean_interval:.1f} steps."
 
 
 def print_grid(name: str, arguments: argparse.Namespace) -> None:
@@ -144,7 +159,7 @@ def print_grid(name: str, arguments: argparse.Namespace) -> None:
     extra = "the progress" if arguments.sft else "the error of `plan`"
     if _has_baseline(LAYOUTS[name]) and not arguments.sft:
         extra += ", and the speedup over `single`"
-    print(f"\n{name}: the speedup until the model is written (until all return), {extra}\n")
+    print(f"\n{name}: the speedup until the model is written (until all return), {extra} [the mean interval]\n")
     print("| Steps |", " | ".join(f"Upload of {upload:,g}" for upload in uploads), "|")
     print("|--:" * (1 + len(uploads)) + "|")
     for num_steps in arguments.steps or GRID_STEPS:
@@ -168,7 +183,7 @@ def main() -> None:
     parser.add_argument("--grid", action="store_true", help="print a table of job lengths by links")
     parser.add_argument("--sft", action="store_true", help="train a real model")
     parser.add_argument("--uploads-base", action="store_true", help="the syncer lacks the base model")
-    parser.add_argument("--num-fragments", type=int, default=4)
+    parser.add_argument("--num-parameters", type=int, default=NUM_PARAMETERS, help="that the model stands for")
     parser.add_argument("--seed", type=int, default=0)
     arguments = parser.parse_args()
     if not set(arguments.layouts) <= set(LAYOUTS):
