@@ -20,7 +20,7 @@ def tasks(monkeypatch, tmp_path_factory):
     module = importlib.import_module("quality_tasks")
     monkeypatch.setattr(module, "CACHE", tmp_path_factory.getbasetemp() / "quality")
     for name, task in module.TASKS.items():
-        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="fx/*.py")
+        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="_t*.py")
         monkeypatch.setitem(module.TASKS, name, tiny)
     return module
 
@@ -31,7 +31,9 @@ def quality(tasks):
 
 
 def train(quality, task="adamw", **options):
-    return importlib.import_module("quality_runs").train(quality.Setup(task, **options), 4e-3, 0)
+    # A model of this size has one fragment, and a learner joins within a step.
+    setup = quality.Setup(task, num_parameters=10**6, **options)
+    return importlib.import_module("quality_runs").train(setup, 4e-3, 0)
 
 
 def read(page):
@@ -166,3 +168,18 @@ def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tm
     quality.Results(path).discard([rows[0].setup])
     quality.run_missing(quality.Results(path), rows, [1])
     assert calls == [(False, 16e-3, 1)]
+
+
+def test_runs_from_another_base_model_are_replaced_and_never_compared(quality, monkeypatch, tmp_path):
+    base = "first"
+    monkeypatch.setattr("quality_results.base_digest", lambda task: base)
+    monkeypatch.setattr(
+        "quality_results.train", lambda setup, lr, seed: quality.Result(setup.name, lr, seed, 1, 0, 0, base_digest=base)
+    )
+    row, results = quality.select("^lora_2_dpo")[0], quality.Results(tmp_path / "results.jsonl")
+    quality.run_missing(results, [row], [1, 2], searches=False)
+    base = "second"
+    results.measure(row.setup, row.rate(results), 1)
+    assert row.runs(results) == ([], [])
+    quality.run_missing(results, [row], [1], searches=False)
+    assert [run.base_digest for runs in row.runs(results) for run in runs] == ["second", "second"]
