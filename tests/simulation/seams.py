@@ -185,7 +185,7 @@ def send_signal(pid: int, number: int) -> None:
 class _Terminal(contextlib.nullcontext):
     """Records the messages of a command in the output of its process."""
 
-    def __init__(self, *_: Any) -> None:
+    def __init__(self, *_: Any, **__: Any) -> None:
         super().__init__(self)
 
     def message(self, text: str, style: str = "") -> None:
