@@ -38,9 +38,9 @@ RECIPES = {
     "LoRA": Recipe("lora", 0.016),
     "DPO with LoRA": Recipe("lora_dpo", 0.004, 400),
     "Pre-training": Recipe("bpe", 0.008),
-    "GRPO": Recipe("grpo", 0.002),
+    "GRPO": Recipe("grpo", 0.004),
     "Muon": Recipe("muon", 0.008, 400),
-    "SGD": Recipe("sft", 0.5, 400, uses_sgd=True),
+    "SGD": Recipe("sft", 1.0, 400, uses_sgd=True),
 }
 
 

@@ -11,6 +11,7 @@ from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_
 from hf_diloco.learner.scheduler_steps import step_by_epochs
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import Schedule, StepSpec
+from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 pytestmark = pytest.mark.fast
@@ -46,6 +47,14 @@ def test_warm_up_covers_the_examples_of_the_recipe(recipe_learners, num_read):
     own = DataSpec("text", "random", 4800, 8, num_epochs=1)
     schedule = Schedule(num_datasets=1, recipe_steps=600 / recipe_learners)
     assert step_by_epochs(schedule, own, num_read, own.limit, global_step=6, phases=(100, 0)) == 50
+
+
+@pytest.mark.parametrize(("recipe_learners", "num_learners", "interval"), [(None, 8, 24), (1, 1, 24), (1, 2, 10)])
+def test_adapter_of_a_shared_recipe_is_merged_more_often(recipe_learners, num_learners, interval):
+    due = DueFragments(SyncerConfig(recipe_learners=recipe_learners))
+    due.adapt(num_learners, is_adapter=True)
+    due.advance(479, 480)
+    assert due.interval == interval
 
 
 class Model:

@@ -18,6 +18,8 @@ from hf_diloco.protocol.syncer.members import Member
 
 # Early in a run, the merge interval is the step count divided by a number between these.
 _MIN_RAMP_DIVISOR, _MAX_RAMP_DIVISOR = 16, 256
+# An adapter has no outer momentum to average out the noise of a divided batch, and its merges are small.
+_RECIPE_ADAPTER_DIVISOR = 48
 
 
 @renamed(hasten="expedite")
@@ -34,18 +36,22 @@ class DueFragments(dict[int, int]):
         self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
         self._has_ramp = config.merges_early
+        self._has_recipe = config.recipe_learners is not None
         self._ramp_divisor = _MIN_RAMP_DIVISOR
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
         self.wanted_interval = self.interval  # the same on unlimited links
         self._skipped_turns = 0.0  # by which slow links have delayed the schedule; an interval has H turns
 
-    def adapt(self, num_learners: int, training: TrainingSpec | None = None) -> None:
-        """Prolong the frequent early merges for many learners or for Muon.
+    def adapt(self, num_learners: int, training: TrainingSpec | None = None, *, is_adapter: bool = False) -> None:
+        """Prolong the frequent early merges for many learners, for Muon, or for an adapter with a recipe.
 
-        Both gain more from combining their batches, and so lose more between merges. The divisor never falls, because
+        All gain more from combining their batches, and so lose more between merges. The divisor never falls, because
         each change of it shifts the fragments' turns.
         """
         wanted = _MAX_RAMP_DIVISOR if training is not None and training.uses_muon else num_learners**2
+        if is_adapter:
+            # With more merges, its boost would overshoot data-parallel training, which a run without a recipe matches.
+            wanted = _RECIPE_ADAPTER_DIVISOR if self._has_recipe and num_learners > 1 else _MIN_RAMP_DIVISOR
         self._ramp_divisor = min(max(self._ramp_divisor, wanted), _MAX_RAMP_DIVISOR)
 
     def advance(self, old: int, new: int, min_interval: float = 0.0) -> None:

@@ -373,8 +373,7 @@ class Rounds:
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model((shape for _, shape in hello.shapes), hello.size_factor)
         self.traffic.set_model((shape for _, shape in hello.shapes), hello.size_factor)
-        if not hello.adapters:  # with more merges, the boost of an adapter would overshoot
-            self._due.adapt(len(self.members.connected()), hello.training)
+        self._due.adapt(len(self.members.connected()), hello.training, is_adapter=bool(hello.adapters))
         member.upload_meter.reconnect()
         member.download_seconds_per_byte = hello.download_seconds_per_byte
         member.to_merge.clear()  # a leaving learner repeats `Leaving` after reconnecting
