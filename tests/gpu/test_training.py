@@ -13,6 +13,7 @@ from host_waits import host_waits
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
 
+from hf_diloco import SyncerConfig
 from hf_diloco.protocol.learner.state import LearnerState
 
 SCRIPT = Path(__file__).with_name("train_once.py")
@@ -56,13 +57,32 @@ def test_large_fragments_are_read_one_at_a_time(run, monkeypatch):
         return operations
 
     num_cuts = []
-    monkeypatch.setattr("hf_diloco.learner.exchange._BURST_SIZE", 0)
+    monkeypatch.setattr("hf_diloco.protocol.learner.copy_budget.MAX_PINNED_BYTES", 0)
     monkeypatch.setattr(LearnerState, "plan", plan)
     run = run()
     trainer = run.trainer(0, use_cpu=False, max_steps=4)
     run.train(trainer)
     assert_global_model(run, [trainer])
     assert max(num_cuts) == 1
+
+
+@pytest.mark.fast
+@pytest.mark.usefixtures("one_device")
+def test_pinned_memory_stays_bounded_when_all_fragments_are_due(run, monkeypatch, record_property):
+    block_bytes, num_copies = 32 << 10, 2  # a block holds one of the 24 fragments
+    monkeypatch.setattr("hf_diloco.protocol.learner.copy_budget.MAX_PINNED_BYTES", num_copies * block_bytes)
+    monkeypatch.setattr("hf_diloco.protocol.syncer.flow._MIN_WINDOW_BYTES", 0)
+    model = make_model()
+    model.resize_token_embeddings(5000, mean_resizing=False)
+    run = run(num_fragments=24, sync_every=SyncerConfig.sync_every)  # the default, which wants a merge at every step
+    trainer = run.trainer(0, model=model, use_cpu=False, max_steps=8)
+    before = torch.cuda.host_memory_stats()["allocated_bytes.current"]
+    run.train(trainer)
+    num_blocks = (torch.cuda.host_memory_stats()["allocated_bytes.current"] - before) / block_bytes
+    record_property("Pinned memory", f"{num_blocks:.1f} of 24 fragments, with {num_copies} copies per step")
+    assert_global_model(run, [trainer])
+    # One step's reads, two steps' merges, and as many again whose copies or references are about to end.
+    assert num_blocks <= 2 * 3 * num_copies
 
 
 class SteadyState(TrainerCallback):

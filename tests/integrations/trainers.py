@@ -118,7 +118,7 @@ class Run:
     def __init__(self, tmp_path, go_back_to=None, may_extend=False, **settings):
         self.path, self.hub = tmp_path, InProcessHub()
         self.directory = RunDirectory(tmp_path / "run")
-        config = SyncerConfig(num_fragments=3, sync_every=3, **settings)
+        config = SyncerConfig(**{"num_fragments": 3, "sync_every": 3, **settings})
         self.syncer = Syncer(config, self.hub, self.directory, go_back_to=go_back_to, may_extend=may_extend)
         self.thread = threading.Thread(target=self.syncer.run, name="syncer", daemon=True)
         self.errors, self.threads = [], []
