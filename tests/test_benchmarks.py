@@ -21,7 +21,7 @@ def test_every_benchmark_is_indexed_and_tested():
     tested = scripts_run_by("test_benchmarks.py") | scripts_run_by("slow_benchmarks.py")
     assert {path.name for path in commands} - tested == set()
     for part in set(BENCHMARKS.rglob("*.py")) - commands:
-        sources = [path.read_text(encoding="utf-8") for path in part.parent.glob("*.py") if path != part]
+        sources = [path.read_text(encoding="utf-8") for path in BENCHMARKS.rglob("*.py") if path != part]
         use = rf'(from|import) {part.stem}\b|"{part.name}"'
         assert any(re.search(use, source) for source in sources), f"{part.name} is neither in the index nor used"
 
