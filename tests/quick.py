@@ -3,14 +3,18 @@
 The entries are the starts of test ids, relative to this directory. CI also runs all the tests that are left out.
 """
 
-# These start no processes, but train with Trainer or Accelerate, or drive whole runs.
+# These start no processes, but train with Trainer or Accelerate, or work on whole runs.
 WHOLE_RUNS = (
+    "cli/test_stored_runs.py",
     "data/test_data_protocol.py",
     "data/test_file_protocol.py",
     "data/test_quarantine.py",
     "data/test_random_corpora.py",
     "integrations/",
+    "protocol/test_rounds_liveness.py",
+    "protocol/test_rounds_traces.py",
     "simulate/",
+    "syncer/learners/test_one_progress.py",
     "test_quality_benchmark.py",
     "test_race_benchmark.py",
     "whole/",
