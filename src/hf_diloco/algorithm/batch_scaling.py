@@ -20,7 +20,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-# The square root assumes that noise dominates the gradient, which ends as the batch grows.
+# The square root assumes that noise dominates the gradient, which ends as the batch grows. A recipe at its best rate
+# tolerates twice that rate on 16 learners, but diverges at four times.
 MAX_SCALED_GROWTH = 4.0
 
 

@@ -2,8 +2,8 @@
 
 Early merges are more frequent, because learners diverge fastest then. At step t, the interval is t/16, until it reaches
 H. Muon loses more between merges, and uses t/256. More than four learners use t/M², down to the same limit. Adapters
-always use t/16. These extra merges wait for learners that are still receiving the previous one, so they are usually at
-least two steps apart.
+use t/16, or t/48 if learners share a recipe. These extra merges wait for learners that are still receiving the previous
+one, so they are usually at least two steps apart.
 """
 
 from __future__ import annotations
