@@ -26,7 +26,9 @@ def test_every_benchmark_is_indexed_and_tested():
         assert any(re.search(use, source) for source in sources), f"{part.name} is neither in the index nor used"
 
 
-@pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py", "regimes.py"}))
+@pytest.mark.parametrize(
+    "script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py", "regimes.py", "speedup.py"})
+)
 def test_slow_benchmark_prints_help(script, tmp_path):
     assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
 
