@@ -30,7 +30,7 @@ RESTORED = "restored"  # the generation of the mirror that the run was restored 
 _BACKED_UP = (
     "checkpoints", "joint", "hourly", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", NAME,
     "status.json", "faults.jsonl", PENDING_ROLLBACK, "rollback.json", "run-id", "epochs", "learner_ids.json",
-    "shard.json", "evicted", RESTORED, "mirror.json", "quarantine.jsonl", "evaluated",
+    "shard.json", "evicted", RESTORED, "mirror.json", "quarantine.jsonl", "evaluated", "held-fragments",
 )  # fmt: skip
 
 
