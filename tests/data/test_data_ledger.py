@@ -129,3 +129,16 @@ def test_learner_that_would_deliver_late_gets_the_examples_that_the_other_does_n
         ledger.state.readers[0].failed_twice.add([(2, 4)])
     assert lease(0, max_steps=0 if obstacle == "it is held back too" else 100) == ()
     assert lease(1, max_steps=0) == ((2, 4),)
+
+
+@pytest.mark.parametrize(("waiting_step_seconds", "patience_seconds"), [(10, 480), (100, 1000), (900, 1600)])
+def test_faster_learner_takes_over_sooner_from_one_that_pauses(waiting_step_seconds, patience_seconds):
+    ledger = DataLedger(SyncerConfig(num_fragments=1))
+    members = {}
+    for learner_id, step_seconds in enumerate([160, waiting_step_seconds]):
+        members[learner_id] = Member(learner_id, "a", [], steps=1, step_seconds=step_seconds)
+        ledger.join(learner_id, "a", DataSpec("data", "random", 2, 2, num_epochs=1))
+    request = DataRequest(number=1, first_record=0, held=(), num_wanted=2, is_waiting=True)
+    assert ledger.lease(0, request, members, 0.0).spans == ((0, 2),)
+    assert ledger.lease(1, request, members, patience_seconds - 1).spans == ()
+    assert ledger.lease(1, request, members, patience_seconds).spans == ((0, 2),)

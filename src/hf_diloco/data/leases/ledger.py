@@ -29,6 +29,7 @@ from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Connection
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
+_MIN_IDLE_STEPS = 3
 
 
 class DataLedger:
@@ -158,7 +159,9 @@ class DataLedger:
         data = self._datasets[reader.dataset]
         self._requested_at[learner_id] = now
         reader.step_size = request.step_size or reader.step_size
-        self._expire(members, now, wanted=reader.dataset if request.is_waiting else None)
+        self._expire(
+            members, now, wanted=reader.dataset if request.is_waiting else None, waiter=members.get(learner_id)
+        )
         peers = self._active(reader.dataset) | {learner_id: reader}
         is_set_aside = learner_id in members and not members[learner_id].can_help
         revoked = tuple(reader.held) if is_set_aside else self._lost_by(learner_id, peers)
@@ -364,7 +367,7 @@ class DataLedger:
             self._expired.add(learner_id)
             self._taken.clear()
 
-    def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None) -> None:
+    def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None, waiter: Member | None) -> None:
         """Release the data of disconnected or stalled learners, using a shorter timeout for the ``wanted`` dataset."""
         for learner_id in self._readers.keys() - self._expired:
             member = members.get(learner_id)
@@ -373,13 +376,13 @@ class DataLedger:
             is_done = member is None or member.connection is Connection.LEFT or member.activity in FINISHED
             if member is not None and not member.can_help:
                 is_done, is_merging = True, False
-            if (is_done and not is_merging) or (member and now >= self._expires_at(learner_id, member, wanted)):
+            if (is_done and not is_merging) or (member and now >= self._expires_at(learner_id, member, wanted, waiter)):
                 if not is_done:
                     self.blame.on_lost(learner_id)
                 self._expired.add(learner_id)
                 self._taken.clear()
 
-    def _expires_at(self, learner_id: int, member: Member, wanted: str | None) -> float:
+    def _expires_at(self, learner_id: int, member: Member, wanted: str | None, waiter: Member | None) -> float:
         """Return when a silent learner loses its data. If it returns after that, its unmerged steps are repeats."""
         config, dataset = self._config, self._readers[learner_id].dataset
         if member.connection not in LINKED:
@@ -389,7 +392,13 @@ class DataLedger:
             return math.inf  # the run can end without this data, and `revoke` covers a learner that hangs
         seconds = IDLE_SECONDS if dataset == wanted else _MIN_STALL_SECONDS
         active_at = max(member.linked_at, member.progressed_at or 0.0, self._requested_at.get(learner_id, 0.0))
-        return active_at + max(seconds, config.finish_wait_seconds, IDLE_STEPS * member.step_seconds)
+        idle_seconds = IDLE_STEPS * member.step_seconds
+        if dataset == wanted and waiter is not None and waiter.steps:
+            # A much faster learner would lose hundreds of its own steps in that time.
+            idle_seconds = min(
+                idle_seconds, max(IDLE_STEPS * waiter.step_seconds, _MIN_IDLE_STEPS * member.step_seconds)
+            )
+        return active_at + max(seconds, config.finish_wait_seconds, idle_seconds)
 
     def _active(self, dataset: str) -> dict[int, Reader]:
         # After a rollback that skips data, the dataset also lists the learners that joined during the undone steps.
