@@ -74,7 +74,7 @@ suite-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; ne
 	$(RUN) pytest tests/cli/check_old_tapes.py
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
-	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py
+	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py
 
 suite-tutorials: $(STAMP)  ## follow the tutorials through a kill, a resume and a run on two hosts; needs a Hub model
 	$(RUN) pytest tests/examples/check_tutorials.py

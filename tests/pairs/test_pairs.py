@@ -5,15 +5,47 @@ from dataclasses import replace
 import pytest
 
 from pairs.checks import problems_of, run_pair
-from pairs.jobs import Job, Machine
+from pairs.jobs import Incident, Job, Machine, draw_pair
 
 pytestmark = pytest.mark.fast
 
+NEAR = Machine(step_seconds=1, num_examples=200)
+FAR = replace(NEAR, upload_seconds=1600, download_seconds=320)
+
+
+def checked_pair(machine, extra, unit="epochs", length=1):
+    pair = run_pair(Job(unit=unit, length=length, machines=(machine,), num_fragments=2), extra)
+    assert problems_of(pair) == [], str(pair)
+    return pair
+
+
+def test_weak_machine_beside_the_syncer_does_not_displace_a_strong_one():
+    pair = checked_pair(FAR, replace(NEAR, step_seconds=8), length=2)
+    assert pair.with_extra.merged == pair.with_extra.trained
+
+
+def test_small_batch_beside_the_syncer_does_not_displace_a_large_one():
+    pair = checked_pair(replace(FAR, batch_size=16, num_examples=3200), replace(NEAR, num_examples=3200))
+    assert pair.with_extra.merged == pair.with_extra.trained
+
+
+def test_site_on_a_slow_link_has_all_its_data_merged():
+    pair = checked_pair(NEAR, replace(FAR, dataset="own"))
+    assert pair.with_extra.coverage["own"].num_trained == 200
+
+
+def test_learner_that_is_set_aside_does_not_spend_the_steps_during_a_pause():
+    pausing = replace(NEAR, incident=Incident("pause", at_seconds=80, away_seconds=100))
+    assert checked_pair(pausing, FAR, "steps", 200).with_extra.merged[0] >= 190
+
 
 def test_slow_machine_returns_the_examples_that_it_would_train_too_late():
-    fast = Machine(step_seconds=1, num_examples=200)
-    job = Job(unit="epochs", length=1, machines=(fast,), num_fragments=2)
-    pair = run_pair(job, replace(fast, step_seconds=16, start_seconds=80))
-    assert problems_of(pair) == [], pair
+    pair = checked_pair(NEAR, replace(NEAR, step_seconds=16, start_seconds=80))
     assert pair.with_extra.merged[1] >= 4
     assert sum(pair.with_extra.trained) == 200
+
+
+@pytest.mark.parametrize("seed", [40, 41, 42])
+def test_random_pair(seed):
+    pair = run_pair(*draw_pair(seed))
+    assert problems_of(pair) == [], str(pair)
