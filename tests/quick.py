@@ -11,6 +11,7 @@ WHOLE_RUNS = (
     "data/test_quarantine.py",
     "data/test_random_corpora.py",
     "integrations/",
+    "pairs/",
     "protocol/test_rounds_liveness.py",
     "protocol/test_rounds_traces.py",
     "simulate/",
