@@ -39,7 +39,7 @@ class Rounds:
                     merged_at[index] = step
                     self.merged.append((who, step))
                     continue
-                self.actions.append((who, *verdict))
+                self.actions.append((who, verdict.action, verdict.reason))
                 if verdict.action == "exclude":
                     del self.merged_at[who]
                 elif verdict.resets and self.obeys:

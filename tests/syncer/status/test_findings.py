@@ -39,7 +39,7 @@ def test_summary_and_report_begin_with_what_was_left_out_and_agree_on_the_payoff
     assert summary[1] == "The dataset of learner 1 was left out: none of its examples were merged."
     assert summary[3:5] == [
         "Merged work by learner: 25% (0), 75% (1)",
-        "The run took 0:02:40; the fastest learner (1) alone would need about 0:03:20, plus evaluations and saving",
+        "The run took 0:02:40; the fastest learner (1) alone would need about 0:03:20, plus evaluations and outages",
     ]
     timeline = Timeline().read(lines(2, 5))
     timeline.use_totals_of(status)

@@ -79,6 +79,8 @@ def _run_date() -> date | None:
         except ConfigError:  # This is raised again when the learner joins, unless the script has its own settings.
             return None
         _dates[address] = date.fromisoformat(text) if text else None
+        if text:
+            logger.info("Chat templates use the run's date, %s. %s overrides it.", text, RUN_DATE)
     return _dates.get(address)
 
 

@@ -51,7 +51,7 @@ def _time_line(status: Status) -> str:
     alone = datetime.timedelta(seconds=round(status.tokens.merged / fastest.mean_tokens_per_second))
     return (
         f"The run took {taken}; the fastest learner ({fastest.learner_id}) alone would need about {alone}, "
-        "plus evaluations and saving"
+        "plus evaluations and outages"
     )
 
 
