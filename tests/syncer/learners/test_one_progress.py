@@ -168,12 +168,13 @@ def test_slow_learner_takes_over_if_the_other_is_lost(upload_steps):
     assert run.syncer.data.coverage()[0].num_unread == 0
 
 
-def test_slow_site_with_its_own_corpus_does_not_prevent_the_end():
+def test_slow_site_with_its_own_corpus_is_awaited_for_one_upload():
     _, run, warnings = with_slow_link(400, **LENGTHS["epochs"])
     site = run.processes[1]
     site.hello = replace(site.hello, data=site.hello.data._replace(dataset="own"))
     site.progress.hello_with(site.hello.data)
     run.cut(1, 0)
     finish(run)
-    assert run.saved_at - run.processes[0].milestones.first_step_at < 123
-    assert "120 examples of learners [1] were left unread" in warnings[-1]
+    assert run.saved_at - run.processes[0].milestones.first_step_at < 123 + 400
+    assert [dataset.num_unread for dataset in run.syncer.data.coverage()] == [0, 0]
+    assert not any("unread" in warning for warning in warnings)

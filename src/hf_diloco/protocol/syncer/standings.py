@@ -151,7 +151,7 @@ class Standings:
     def _explain(self, member: Member) -> str:
         reason = member.standing.reason
         speedup = self._traffic.upload_plan(member).needed_speedup
-        if member.standing is Standing.TOO_SLOW and speedup is not None:
+        if member.standing in (Standing.TOO_SLOW, Standing.TOO_LATE) and speedup is not None:
             reason = f"it must be {speedup:.1f} times as fast"
         fault = "unsteady" if member.standing is Standing.UNSTEADY else "slow"
         return (
