@@ -9,7 +9,8 @@ of such a model. A step of the recipe takes 3 s, including 66 ms for the optimiz
     python benchmarks/quality/speedup.py --only LoRA --results new.jsonl
     python benchmarks/quality/speedup.py --search      # compares each best rate with its neighbors, on seed 0
 
-Exits with 1 if the median of a row misses its target. Needs gcc and dict-gcide.
+Exits with 1 if the median of a row misses its target. A row ends early once most of its seeds have met the target,
+because the others cannot change that. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
@@ -103,26 +104,30 @@ class Runs:
         return equivalent_share(outcome.loss, loss_alone) * recipe.seconds / outcome.seconds
 
 
-def _spread(values: list[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+def _listed(values: list[float]) -> str:
+    return ", ".join(f"{value:.2f}" for value in values)
 
 
 def measure(row: Row, runs: Runs, seeds: list[int], *, compares: bool) -> tuple[dict[str, str], bool]:
     """Return the cells of a row, and whether it meets its target and is no worse than without the option."""
     job = row.job
-    speedups = [runs.speedup(job, seed) for seed in seeds]
-    plain = []
-    if compares or row.target is None:
-        # Without the option, the accumulation makes no difference.
-        plain = [runs.speedup(replace(job, accumulation=1, uses_option=False), seed) for seed in seeds]
+    speedups, plain, intervals = [], [], []
+    for seed in seeds:
+        speedups.append(runs.speedup(job, seed))
+        intervals.append(runs.outcome(job, seed).mean_interval)
+        if compares or row.target is None:
+            # Without the option, the accumulation makes no difference.
+            plain.append(runs.speedup(replace(job, accumulation=1, uses_option=False), seed))
+        if 2 * len(speedups) > len(seeds) and min(speedups) >= max([row.target or 0, *plain]):
+            break
     cells = {
         "Recipe": row.name,
         "Steps": f"{job.recipe.num_steps:,}",
         "Accumulation": str(job.accumulation),
         "Machines": f"{job.num_machines}, {job.links}",
-        "Interval": f"{statistics.mean(runs.outcome(job, seed).mean_interval for seed in seeds):.0f}",
-        "Speedup": _spread(speedups),
-        "Without the option": _spread(plain) if plain else "",
+        "Interval": f"{statistics.mean(intervals):.0f}",
+        "Speedup of each seed": _listed(speedups),
+        "Without the option": _listed(plain),
     }
     return cells, statistics.median(speedups) >= (row.target or 0) and max(speedups) >= min(plain, default=0)
 

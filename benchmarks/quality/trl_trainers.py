@@ -13,6 +13,7 @@ import argparse
 import os
 import statistics
 import string
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
@@ -24,12 +25,19 @@ from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 from trl_script import GENERATED_LENGTH, PROMPT_LENGTH, TEXT, examples, reward
-from two_learners import run
 
 METHODS = ("sft", "dpo", "grpo")
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "USE_HUB_KERNELS": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
 _SYMBOLS = "_$? " + string.ascii_lowercase  # starts with the tokens for padding, the end and unknown characters
 _NUM_PRETRAINING_STEPS = 300
+
+
+def run(command: list[str], log: Path) -> None:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("HF_DILOCO_")}
+    with log.open("w") as output:
+        code = subprocess.run(command, env=environment, stdout=output, stderr=subprocess.STDOUT).returncode
+    if code:
+        raise SystemExit(f"{' '.join(command)}\nended with exit code {code}:\n{log.read_text()[-3000:]}")
 
 
 def _encode(texts: Sequence[str]) -> Tensor:
