@@ -32,7 +32,7 @@ def test_schedule_goes_back_only_after_a_large_loss(step, is_old_tape, expected)
     feed = SimpleNamespace(
         spec=spec,
         source=SimpleNamespace(spec=spec),
-        progress=0,
+        latest_progress=0,
         schedule_step=lambda: 760,
         rewinds_schedule=not is_old_tape,
     )

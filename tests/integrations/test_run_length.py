@@ -16,7 +16,9 @@ from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
+from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.syncer.learners.measure import Measure
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
 
@@ -83,6 +85,14 @@ def test_finished_run_stays_finished_if_length_is_unchanged(run):
     assert not reads(trainer)
     assert "To train more than its 2 epochs" in again.lines("warning")[-1]["text"]
     torch.testing.assert_close(trainer.model.state_dict(), first.syncer.model()[0], atol=0, rtol=0)
+
+
+def test_epoch_follows_the_progress_that_is_announced_after_a_pause(run, monkeypatch):
+    monkeypatch.setattr(Measure, "position", lambda *_, **__: Schedule(progress=0.5, num_datasets=1.0))
+    run = run()
+    run.train(trainer := learner(run, 0, table(40), num_train_epochs=1, logging_steps=1))
+    first = trainer.state.log_history[0]
+    assert (first["epoch"], first["learning_rate"]) == pytest.approx((0.5, 5e-4))
 
 
 class AwaitSchedule(TrainerCallback):

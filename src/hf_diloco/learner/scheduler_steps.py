@@ -23,6 +23,11 @@ def step_by_tokens(schedule: Schedule, total: int, global_step: int, phases: tup
     return min(_with_phases(round(schedule.progress * total), total, schedule, global_step, phases), total - 1)
 
 
+def announced_position(schedule: Schedule, limit: int) -> int:
+    """Return the position that a run by epochs has reached according to a schedule."""
+    return round(schedule.progress * limit)
+
+
 def step_by_epochs(
     schedule: Schedule, own: DataSpec, num_read: int, limit: int, global_step: int, phases: tuple[int, int]
 ) -> int:
@@ -31,7 +36,7 @@ def step_by_epochs(
     With one dataset, the rate follows ``num_read``, as the script's epoch does. The schedule's progress is then only a
     lower bound after a pause.
     """
-    position = round(schedule.progress * limit)
+    position = announced_position(schedule, limit)
     if schedule.num_datasets <= 1:
         position = max(position, num_read)
     step, total = own.steps_until(position), own.steps_until(limit)

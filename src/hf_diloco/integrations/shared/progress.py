@@ -36,7 +36,7 @@ class RunProgress:
         """Update the progress from the ``DataFeed``. As in DDP, skipped optimizer steps do not advance the schedule."""
         feed = self._feed
         self._num_skipped += was_skipped
-        self.position = max(self.position, min(feed.progress, feed.spec.limit))
+        self.position = max(self.position, min(feed.latest_progress, feed.spec.limit))
         step = max(feed.schedule_step() - self._num_skipped, 0)
         if step > self.schedule_step or self._is_large_loss(self.schedule_step - step):
             self.schedule_step = step

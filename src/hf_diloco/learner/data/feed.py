@@ -24,7 +24,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
-from hf_diloco.learner.scheduler_steps import step_by_epochs
+from hf_diloco.learner.scheduler_steps import announced_position, step_by_epochs
 from hf_diloco.protocol.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
 
 logger = logging.getLogger(__name__)
@@ -95,6 +95,13 @@ class DataFeed(ABC):
     def step_size(self) -> int:
         """The positions of this learner's next step, over all ranks."""
         return self._learner.schedule.part_of(self.source.spec.step_size)
+
+    @property
+    def latest_progress(self) -> int:
+        """The positions that the whole run has read. After a pause, the schedule tells this before the next lease."""
+        schedule = self._learner.schedule
+        announced = announced_position(schedule, self.spec.limit) if schedule.num_datasets == 1 else 0
+        return max(self.progress, announced)
 
     @property
     def has_read(self) -> bool:
