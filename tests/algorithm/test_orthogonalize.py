@@ -126,3 +126,11 @@ def test_auto_gives_a_classifier_an_orthogonalized_step_with_the_full_boost(sett
     optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, config_from_stored(settings))
     optimizer.step({"value": update.flatten().clone()}, num_learners)
     assert torch.allclose(-value.view(8, 20), factor * (by_svd(update) if num_learners > 1 else update), atol=2e-4)
+
+
+def test_blocks_whose_rows_are_mostly_zero_keep_their_norm():
+    lengths = torch.zeros(32, 1)
+    lengths[[2, 7]] = 1e-6
+    lengths[[17, 18, 28, 29]] = 1e-2
+    for block in random(400, 32, 64) * lengths:
+        torch.testing.assert_close(orthogonalized(block, wire_format="bf16").norm(), block.norm(), rtol=1e-3, atol=0)

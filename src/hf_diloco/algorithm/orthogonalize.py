@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch
 from torch import Tensor
@@ -136,13 +136,25 @@ def equalize_(group: Sequence[Tensor], wire_format: str, min_gain: float = 0.0) 
             blocks.mT.copy_(torch.bmm(source.mT, mixing.mT))
 
 
+def _decompose(gram: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the eigenvalues and eigenvectors of a batch of symmetric fp32 matrices."""
+    with suppress(torch.linalg.LinAlgError):  # type: ignore[attr-defined]
+        values, vectors = torch.linalg.eigh(gram)
+        if (values.sum() + vectors.sum()).isfinite():
+            return values, vectors
+    # LAPACK can fail or return NaN if most rows are zero, as those of rare tokens are. The shift keeps its
+    # intermediate values from underflowing.
+    values, vectors = torch.linalg.eigh(gram.double() + torch.eye(gram.shape[1], dtype=torch.float64))
+    return (values - 1).float(), vectors.float()
+
+
 def mixing_matrices(gram: Tensor, wire_format: str, min_gain: float = 0.0) -> Tensor:
     """Compute U (S' / S) Uᵀ for a batch of Gram matrices Y Yᵀ. Only their lower triangles are read."""
     mean_square = gram.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
     # A block that is zero, or whose squares leave the range of fp32, is multiplied by the identity.
     is_usable = (mean_square > 1e-28) & mean_square.isfinite()
     gram = torch.where(is_usable, gram / mean_square, torch.eye(gram.shape[1], dtype=gram.dtype))
-    squares, directions = torch.linalg.eigh(gram)
+    squares, directions = _decompose(gram)
     squares.clamp_(min=1e-12)
     # Rounding errors are independent across rows, so a direction's noise comes from the rows that it combines.
     row_squares = gram.diagonal(dim1=1, dim2=2)[:, :, None]
