@@ -28,3 +28,11 @@ def test_limits_always_allow_the_usual_interval(sync_every):
 
 def test_several_ranks_promise_no_more_copies_than_they_can_agree_on():
     assert CopyBudget(10**9, 24, 24, apply_lag_steps=2).copies_per_step(60) == 1.6
+    assert CopyBudget(10**9, 24, 24, apply_lag_steps=2, slowdown=4).copies_per_step(60) == 1.6
+
+
+@pytest.mark.parametrize(("slowdown", "per_step", "max_copies"), [(1, 1.375, 2), (2, 2.75, 3), (4, 5.5, 6), (10, 8, 8)])
+def test_slow_learner_copies_up_to_a_quarter_of_a_large_model_to_keep_up(slowdown, per_step, max_copies):
+    budget = CopyBudget(8 * 10**9, 33, 24, slowdown=slowdown)
+    assert budget.copies_per_step(step_seconds=slowdown) == per_step
+    assert budget.max_copies == max_copies

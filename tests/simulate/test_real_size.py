@@ -95,6 +95,14 @@ def test_rounds_wait_only_for_a_learner_that_copies_nearly_as_fast(slowdown, is_
     assert rounds.traffic.is_awaited(rounds.members[1]) == is_awaited
 
 
+@pytest.mark.parametrize(("slowdown", "is_awaited"), [(6, True), (7, False)])
+def test_slow_learner_keeps_the_usual_interval_of_a_large_model_if_its_memory_allows(slowdown, is_awaited):
+    run, _ = new_run([1, slowdown], RealSize(8 * 10**9))
+    run.run(until=45)
+    rounds = run.syncer.rounds
+    assert rounds.traffic.is_awaited(rounds.members[1]) == is_awaited
+
+
 @pytest.mark.parametrize("slowdown", [4, 10])
 def test_slow_learner_neither_delays_the_merges_nor_loses_its_work(slowdown):
     run, events = new_run([1, slowdown], num_steps=36)

@@ -503,6 +503,7 @@ class Ask(Stamped):
     wire_format: str = ""  # The update uses this format, or that of `Welcome` if it is empty.
     interval_steps: int = 0  # If links make it longer than H, this learner's updates of a fragment are so far apart.
     asked_at: float | None = None  # The syncer's clock had this time, from which it measures an answer that is late.
+    slowdown: float = 1.0  # If its copies are limited, this learner's steps take this many times as long as the run's.
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,6 +13,8 @@ BUS_BYTES_PER_SECOND = 25e9  # PCIe 4.0 with 16 lanes
 MAX_STEP_SHARE = 0.05
 # PyTorch never returns pinned memory to the system, and rounds each block up to a power of two.
 MAX_PINNED_BYTES = 1 << 30
+# To keep up with faster learners, a learner reads at most this share of the model at once: one byte per parameter.
+_MAX_MODEL_SHARE = 0.25
 MAX_PLANNED_OPERATIONS = 128
 _MIN_PLANNED_OPERATIONS = 8
 
@@ -24,12 +26,17 @@ def max_planned_operations(num_fragments: int) -> int:
 
 @dataclass(frozen=True)
 class CopyBudget:
-    """The limits for a model. Both give way if they would not allow the run's usual merge interval, ``sync_every``."""
+    """The limits for a model. Both give way if they would not allow the run's usual merge interval, ``sync_every``.
+
+    That interval counts the run's steps. A learner whose own steps take ``slowdown`` times as long needs that many
+    times the copies per step, which take the same share of its time.
+    """
 
     num_parameters: int
     num_fragments: int
     sync_every: int
     apply_lag_steps: int = 0  # see `Hello`
+    slowdown: float = 1.0
 
     @property
     def fragment_bytes(self) -> float:
@@ -40,15 +47,26 @@ class CopyBudget:
     def max_copies(self) -> int:
         """The number of fragments that may be read at one step boundary."""
         num_fitting = int(MAX_PINNED_BYTES / self.fragment_bytes)
-        num_needed = math.ceil(self.num_fragments / self.sync_every)
-        return min(max(num_fitting, num_needed), self.num_fragments)
+        return min(max(num_fitting, math.ceil(self._needed_per_step)), self.num_fragments)
 
     def copies_per_step(self, step_seconds: float) -> float:
         """Return how many fragments per step can be read, and be written again after their merge."""
         round_trip_seconds = 2 * self.fragment_bytes / BUS_BYTES_PER_SECOND
-        affordable = MAX_STEP_SHARE * step_seconds / round_trip_seconds
-        if self.apply_lag_steps:
-            # With several ranks, a read is among the planned operations at two boundaries, and a write at 1 + lag.
-            num_boundaries = 2 + (1 + self.apply_lag_steps)
-            affordable = min(affordable, max_planned_operations(self.num_fragments) / num_boundaries)
-        return min(max(affordable, self.num_fragments / self.sync_every), float(self.max_copies))
+        affordable = min(MAX_STEP_SHARE * step_seconds / round_trip_seconds, self._agreeable_per_step)
+        return min(max(affordable, self._needed_per_step), float(self.max_copies))
+
+    @property
+    def _needed_per_step(self) -> float:
+        """The copies for the usual interval, as far as a slow learner can make them."""
+        usual = self.num_fragments / self.sync_every
+        limit = min(math.floor(_MAX_MODEL_SHARE * self.num_fragments), self._agreeable_per_step)
+        return max(usual, min(self.slowdown * usual, limit))
+
+    @property
+    def _agreeable_per_step(self) -> float:
+        """The copies that the ranks of the learner can agree on."""
+        if not self.apply_lag_steps:
+            return math.inf
+        # A read is among the planned operations at two boundaries, and a write at 1 + lag.
+        num_boundaries = 2 + (1 + self.apply_lag_steps)
+        return max_planned_operations(self.num_fragments) / num_boundaries

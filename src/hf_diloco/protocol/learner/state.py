@@ -339,6 +339,8 @@ class LearnerState:
                 return self._on_publication(message)
             case ms.Ask():
                 self.link.interval_steps = message.interval_steps
+                if self._copy_budget is not None:
+                    self._copy_budget = replace(self._copy_budget, slowdown=message.slowdown)
                 return self._fragment(message.fragment_index).ask_for(message, self.counters.steps, now)
             case ms.RoundClosed():
                 self._fragment(message.fragment_index).close(message.round, is_missed=message.is_missed)

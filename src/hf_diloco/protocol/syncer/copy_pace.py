@@ -14,6 +14,7 @@ from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.protocol.syncer.members import Member
 
 _SIMILAR = 1.5  # a learner that needs at most this many times the interval of the fastest ones counts as one of them
+_NOISE = 1.1  # the factor by which the measured step times of equal machines may differ
 
 
 class CopyPace:
@@ -42,7 +43,9 @@ class CopyPace:
         if not needs:
             return
         fastest = heapq.nsmallest(self._config.min_quorum, map(self._model_seconds, candidates))[-1]
-        slowest_similar = max((need for need in needs.values() if need <= _SIMILAR * fastest), default=0.0)
+        # Waiting for a similar learner may cost some of the early merges, but must not stretch the usual interval.
+        max_need = min(_SIMILAR * fastest, _NOISE * max(fastest, self._config.sync_every * step_seconds))
+        slowest_similar = max((need for need in needs.values() if need <= max_need), default=0.0)
         self.min_interval = min(slowest_similar / step_seconds, self._config.sync_every)
         max_seconds = max(slowest_similar, interval * step_seconds)
         self._too_slow = {learner_id for learner_id, need in needs.items() if need > max_seconds}
@@ -60,6 +63,12 @@ def _is_limited(member: Member) -> bool:
     """Return whether a learner needs several steps to copy the model. Without steps, it copies without a pause."""
     is_training = member.activity is Activity.ACTIVE and not member.to_merge
     return is_training and 0 < member.copies_per_step < len(member.fragments)
+
+
+def slowdown_of(member: Member, step_seconds: float) -> float:
+    """Return ``Ask.slowdown``, given the run's step time. Noise must not make equal learners pin more memory."""
+    slowdown = member.step_seconds / step_seconds
+    return slowdown if member.copies_per_step and slowdown > _NOISE else 1.0
 
 
 def can_copy(member: Member, num_planned: int = 0) -> bool:

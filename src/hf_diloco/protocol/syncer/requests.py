@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import NO_ROUND, Ask, Send, SendProbes, UpdateRefused
+from hf_diloco.protocol.syncer.copy_pace import slowdown_of
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.link_policy import MAX_STRETCH, accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import Activity
@@ -29,20 +30,24 @@ class Requests:
 
     def send(self, members: Iterable[Member], deadlines: Iterable[float], ask: Ask, now: float) -> list[Send]:
         """Record a request to each of ``members``, and return it with their formats and intervals filled in."""
-        recipients: dict[tuple[str, int], list[int]] = {}
+        recipients: dict[Ask, list[int]] = {}
         num_tokens = self._shares.num_tokens[ask.fragment_index]
         for member, deadline in zip(members, deadlines, strict=True):
             request = Request(ask.round, now, member.steps, num_tokens, self._traffic.upload_seconds(member), deadline)
             member.requests[ask.fragment_index] = request
-            plan = self._traffic.upload_plan(member)
-            wire_format = "" if plan.wire_format == self._config.wire_format else plan.wire_format
-            interval = max(plan.interval, self._traffic.min_interval)
-            interval_steps = math.ceil(interval) if interval > self._config.sync_every else 0
-            recipients.setdefault((wire_format, interval_steps), []).append(member.learner_id)
-        return [
-            Send(tuple(learner_ids), replace(ask, wire_format=wire_format, interval_steps=interval_steps, asked_at=now))
-            for (wire_format, interval_steps), learner_ids in recipients.items()
-        ]
+            recipients.setdefault(self._addressed(ask, member, now), []).append(member.learner_id)
+        return [Send(tuple(learner_ids), message) for message, learner_ids in recipients.items()]
+
+    def _addressed(self, ask: Ask, member: Member, now: float) -> Ask:
+        plan = self._traffic.upload_plan(member)
+        interval = max(plan.interval, self._traffic.min_interval)
+        return replace(
+            ask,
+            wire_format="" if plan.wire_format == self._config.wire_format else plan.wire_format,
+            interval_steps=math.ceil(interval) if interval > self._config.sync_every else 0,
+            asked_at=now,
+            slowdown=slowdown_of(member, self._traffic.step_seconds),
+        )
 
     def keep_if_in_transit(self, member: Member, fragment_index: int) -> bool:
         """Keep the request of a closing round if the link is what delays the update, and return whether it was kept.
