@@ -14,6 +14,7 @@ from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
 from pairs.jobs import Incident, Job, Machine
 
@@ -141,6 +142,10 @@ class JobRun(VirtualRun):
         if self.now < until:
             learner.send(ms.Alive())
             self.after(ALIVE_SECONDS, partial(self._report_alive, learner, until))
+        elif learner.is_alive:
+            # The syncer now expects such reports whenever it waits. These are as rare as a hang allows, to save time.
+            learner.send(ms.Alive())
+            self.after(HUNG_SECONDS / 2, partial(self._report_alive, learner, until))
 
     def _replace(self, learner, away_seconds):
         batch_size = self._job.machines[learner.learner_id].batch_size

@@ -17,7 +17,7 @@ TABLES = {
     states.Activity: states.ACTIVITY_TRANSITIONS,
     Stage: STAGE_TRANSITIONS,
 }
-DECISIONS = {Event.START_SENT, Event.STOP_SENT, Event.RELEASE_SENT, Event.FALLS_SHORT}
+DECISIONS = {Event.START_SENT, Event.SPARED, Event.NEEDED, Event.STOP_SENT, Event.RELEASE_SENT, Event.FALLS_SHORT}
 
 
 def test_every_event_is_in_a_table():

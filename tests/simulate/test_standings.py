@@ -8,7 +8,7 @@ from pairs.jobs import Incident, Job, Machine
 from pairs.runs import JobRun
 
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.member_states import Standing
+from hf_diloco.protocol.syncer.member_states import Activity, Standing
 
 pytestmark = pytest.mark.fast
 
@@ -68,6 +68,51 @@ def test_learner_that_is_set_aside_does_not_spend_the_schedule(kind):
 def test_learner_that_has_taken_over_stays_when_the_other_returns():
     run = start(machine(incident=Incident("crash", 90, 50)), machine(1600))
     assert standings_until(run, 160) == [Standing.COUNTS, Standing.TOO_SLOW, Standing.COUNTS]
+
+
+@pytest.mark.parametrize("unit", ["steps", "tokens", "recipe steps"])
+def test_learner_that_stands_by_completes_the_run_if_the_other_quits(unit):
+    run = start(machine(incident=Incident("quit", 70)), machine(400), unit=unit, length=100 if unit == "steps" else 140)
+    run.run(69)
+    assert run.syncer.rounds.members[1].activity is Activity.STANDING_BY
+    run.run(400)
+    assert run.is_over
+    assert run.processes[1].milestones.last_step_at > 80
+    assert run.syncer.progress.share(run.now) == pytest.approx(1, abs=0.01)
+
+
+def test_learner_that_stands_by_does_not_train_after_an_early_stop():
+    run = start(machine(), machine(400), unit="steps", length=100)
+    run.run(69)
+    run.processes[0].exit()
+    run.after(0.0, partial(run.receive, run.processes[0], ms.Goodbye(reason="", is_early_stop=True), None))
+    run.run(400)
+    assert run.is_over
+    assert run.processes[1].milestones.last_step_at < 69
+
+
+def test_tokens_are_trained_again_if_their_last_upload_fails():
+    run = start(machine(300), machine(300, incident=Incident("crash", 75)), unit="tokens", length=120)
+    run.run(74)
+    assert [member.activity for member in run.syncer.rounds.members.values()] == [Activity.STANDING_BY] * 2
+    run.run(400)
+    assert run.is_over
+    assert run.syncer.ledger.account(1).tokens_lost > 10
+    assert run.syncer.ledger.tokens_merged >= 120
+
+
+@pytest.mark.parametrize(
+    ("unit", "length", "batch_size", "waits"),
+    [("tokens", 200, 1, True), ("tokens", 900, 8, False), ("epochs", 1, 1, False)],
+)
+def test_end_of_a_short_run_waits_for_a_long_evaluation_only_if_much_work_would_be_lost(
+    unit, length, batch_size, waits
+):
+    pausing = machine(100, num_examples=200, incident=Incident("pause", 70, 400))
+    run = start(machine(num_examples=200, batch_size=batch_size), pausing, unit=unit, length=length)
+    run.run(1000)
+    assert (run.saved_at > 470) == waits
+    assert run.syncer.progress.share(run.now) > 0.97
 
 
 def test_survivor_keeps_the_small_format():

@@ -49,7 +49,7 @@ class Follower(Rank):
         """Wait until rank 0 receives more data. Return False if training ends first."""
         return self._follow() is Control.DONE
 
-    def _wait_for_tokens(self) -> bool:
+    def _wait_for_end(self) -> bool:
         return self._follow() is Control.DONE
 
     def metrics(self) -> dict[str, float]:

@@ -299,13 +299,13 @@ class Leader(Rank):
             self.data.poll, "the other learners to finish their data", "the syncer to lease data"
         )
 
-    def _wait_for_tokens(self) -> bool:
+    def _wait_for_end(self) -> bool:
         progress = self._exchange.progress
         asked_at = -math.inf
 
-        def has_tokens() -> bool:
+        def has_work() -> bool:
             nonlocal asked_at
-            if self.schedule.has_step_left:
+            if not self._expects_end:
                 return not progress.halts
             if time.monotonic() >= asked_at + _ASK_EVERY_SECONDS:
                 asked_at = time.monotonic()
@@ -313,7 +313,7 @@ class Leader(Rank):
             return False
 
         self._flush()
-        return self._wait_for_work(has_tokens, "the other learners to report", "the syncer to count the run's tokens")
+        return self._wait_for_work(has_work, "the last updates of all learners", "the syncer to end the run")
 
     def _wait_for_work(self, has_work: Callable[[], bool], awaited: str, awaited_offline: str) -> bool:
         log = WaitLog(self.learner_id)

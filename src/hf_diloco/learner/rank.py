@@ -115,10 +115,14 @@ class Rank(ABC):
         """The run's schedule as of the current step, identical across ranks."""
         return self._scaling.schedule
 
+    @property
+    def _expects_end(self) -> bool:
+        return self.global_step < self.total_steps and self.schedule.expects_end(ends_by_progress=self.ends_by_progress)
+
     def _continues(self) -> bool:
         """Return whether the run has a step left. The learner only estimates the tokens, so the syncer decides."""
-        if self.ends_by_progress and not self.schedule.has_step_left:
-            return self._wait_for_tokens()
+        if self._expects_end and not self._wait_for_end():
+            return False
         return self.global_step < self.total_steps
 
     @property
@@ -365,8 +369,8 @@ class Rank(ABC):
         """Report evaluation results for the global model. The values are None if there is no evaluation set."""
 
     @abstractmethod
-    def _wait_for_tokens(self) -> bool:
-        """Wait until the syncer ends a run by tokens or corrects the progress. Return whether training continues."""
+    def _wait_for_end(self) -> bool:
+        """Wait until the syncer stops this learner or finds more work for it. Return whether training continues."""
 
     @abstractmethod
     def _schedule_after_pause(self) -> Schedule | None:

@@ -256,7 +256,7 @@ class Progress(Stamped):
     learning_rate: float | None = None  # This is the largest rate among the parameter groups in the latest step.
     is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
     phase_seconds: tuple[float, float, float] | None = None  # It has spent this long starting, training and finishing.
-    expects_end: bool = False  # It estimates that all tokens are trained, and waits for `Stop` or `SetSchedule`.
+    expects_end: bool = False  # Its schedule has no step left, so it waits for `Stop` or `SetSchedule`.
     copies_per_step: float = 0.0  # It can copy this many fragments from its accelerator. With 0, there is no limit.
 
 

@@ -12,6 +12,7 @@ import math
 from typing import NamedTuple
 
 LENGTH_TOLERANCE = 0.05  # fraction of the run's steps, because shards differ slightly in size
+NEGLIGIBLE_SHARE = LENGTH_TOLERANCE / 2  # of the run's work, for which its end is not delayed by much
 
 
 class TrainingSpec(NamedTuple):
@@ -57,11 +58,12 @@ class Schedule(NamedTuple):
     decay_share: float = 0.0  # of the run, which `TrainingSpec.decay_steps` take
     num_datasets: float = 0.0  # in a run by epochs that has several learners
     keeps_gradient_norm: float = 0.0  # 0 or 1, because ranks share a schedule as floats; see algorithm/clipping.py
-    # The remaining fields change only with `recipe_learners`. See algorithm/batch_scaling.py.
+    # The next four fields change only with `recipe_learners`. See algorithm/batch_scaling.py.
     batch_share: float = 1.0  # The learner trains this part of its script's step.
     batch_growth: float = 1.0
     momentum_power: float = 1.0
     recipe_steps: float = 0.0  # The recipe would take this many steps for the whole run. It is 0 if unknown.
+    stands_by: float = 0.0  # With 1, the learner takes no more steps unless a later schedule needs it again.
 
     def part_of(self, count: int) -> int:
         """Return how many of the batches or examples of its script's step the learner trains."""
@@ -72,10 +74,15 @@ class Schedule(NamedTuple):
         """Whether another step would end closer to the end of the run."""
         return self.progress + self.progress_per_step / 2 < 1
 
+    def expects_end(self, *, ends_by_progress: bool) -> bool:
+        """Return whether the learner has to wait until the syncer either stops it or finds more work for it."""
+        return bool(self.stands_by) or (ends_by_progress and not self.has_step_left)
+
     def after(self, num_steps: int) -> Schedule:
         """Return the schedule with the progress that is expected ``num_steps`` inner steps later."""
         return self._replace(progress=self.progress + num_steps * self.progress_per_step)
 
     def with_step_left(self) -> Schedule:
         """Return the schedule with its progress limited, so that it does not end training before the next step."""
-        return self._replace(progress=min(self.progress, 1 - self.progress_per_step, math.nextafter(1, 0)))
+        progress = min(self.progress, 1 - self.progress_per_step, math.nextafter(1, 0))
+        return self._replace(progress=progress, stands_by=0.0)

@@ -369,7 +369,8 @@ class Replay:
             if at_step == learner.steps:
                 if _SCHEDULE not in learner.requested:
                     learner.requested.add(_SCHEDULE)
-                    self._send(learner, ms.SetSchedule(schedule=schedule, at_step=at_step))
+                    # `TrainUntil` repeats the pauses of a learner that stood by.
+                    self._send(learner, ms.SetSchedule(schedule=schedule._replace(stands_by=0.0), at_step=at_step))
                 return
             next_step = min(next_step, at_step)
         if next_step is not None and next_step < learner.steps:

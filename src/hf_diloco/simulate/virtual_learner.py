@@ -265,7 +265,7 @@ class VirtualLearner:
         else:
             self._poll(data.poll)
 
-    def _wait_for_tokens(self) -> None:
+    def _wait_for_end(self) -> None:
         if self._is_over or not self._expects_end:
             self._exchange.begin()
             self._continue()
@@ -308,7 +308,7 @@ class VirtualLearner:
     @property
     def _expects_end(self) -> bool:
         welcome, schedule = self.progress.welcome, self._schedule
-        return bool(welcome and welcome.ends_by_progress and schedule and not schedule.has_step_left)
+        return bool(welcome and schedule and schedule.expects_end(ends_by_progress=welcome.ends_by_progress))
 
     def _continue(self) -> None:
         data = self._exchange.data
@@ -321,7 +321,7 @@ class VirtualLearner:
         elif self._is_over:
             self._wait(self._wait_for_release)
         elif self._expects_end:
-            self._wait(self._wait_for_tokens)
+            self._wait(self._wait_for_end)
         elif data is None:
             self._begin_step(step)
         elif (allotment := data.allot(schedule.part_of(data.cursor.spec.step_size), 0)).spans:

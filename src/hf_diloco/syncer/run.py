@@ -363,7 +363,7 @@ class RunCoordinator:
             self.data.rejected(learner_id)
         self._count_tokens(learner_id, message)
         self._handle(learner_id, message)
-        self.progress.review(learner_id, message)
+        self._perform(self.progress.review(learner_id, message))
         self.evaluations.request_if_due(self.outer_step)
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:

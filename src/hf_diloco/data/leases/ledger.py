@@ -25,7 +25,7 @@ from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Connection
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Activity, Connection
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
@@ -374,6 +374,8 @@ class DataLedger:
             # The last steps of a learner that has finished are about to be merged.
             is_merging = member is not None and member.connection in LINKED and bool(self._readers[learner_id].unmerged)
             is_done = member is None or member.connection is Connection.LEFT or member.activity in FINISHED
+            if member is not None and member.activity is Activity.STANDING_BY:
+                is_done = member.stands_by
             if member is not None and not member.can_help:
                 is_done, is_merging = True, False
             if (is_done and not is_merging) or (member and now >= self._expires_at(learner_id, member, wanted, waiter)):

@@ -1,8 +1,10 @@
 """Keeps a slow link from delaying the end of a run, or from using up its data.
 
-A learner whose last updates take longer than those of the others stops that much earlier, so that all arrive together.
-If the others could repeat its work before it arrives, it is *too late*. Like any learner that cannot help, it then gets
-no data, and nothing waits for it. It takes part again if its link improves or the others leave.
+A learner whose last updates take longer than those of the others begins them that much earlier, so that all arrive
+together. It then *stands by*, and trains again if the others leave or lose their work.
+
+If the others could repeat a learner's work before it arrives, it is *too late*. Like any learner that cannot help, it
+then gets no data, and nothing waits for it. It takes part again if its link improves or the others leave.
 """
 
 from __future__ import annotations
@@ -10,9 +12,10 @@ from __future__ import annotations
 import math
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
+from hf_diloco.protocol.messages import Send, Stop
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
-from hf_diloco.protocol.syncer.member_states import FINISHED, Activity
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, MAY_TRAIN, WAITING, Activity, Event, Instruction
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member, Members
 from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.protocol.syncer.workload import Workload
@@ -31,8 +34,8 @@ class Deliveries:
         """Return how many more steps a learner can take without delaying the end."""
         seconds = self._delivery_seconds(member)
         # Learners that wait for data take whatever returns to the pool, such as discarded work.
-        quicker = [other for other in self._quicker(member, seconds, now) if other.activity is Activity.OUT_OF_DATA]
-        if member.activity is Activity.OUT_OF_DATA and member.steps:  # a few more steps would restart its delivery
+        quicker = [other for other in self._quicker(member, seconds, now) if other.activity in WAITING]
+        if member.activity in WAITING and member.steps:  # a few more steps would restart its delivery
             seconds *= 2
         quicker += [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
         if not quicker:
@@ -44,12 +47,60 @@ class Deliveries:
         step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
         return work / self._combined([self._share_per_second(one) for one in (member, *quicker)]) / step_seconds
 
-    def must_stop(self, member: Member, now: float) -> bool:
-        """Return whether a learner has to stop before the others. In a run by epochs, its leases end instead."""
-        if self._workload.counts_epochs or not member.can_help or member.activity in FINISHED:
-            return False
+    def instruct(self, member: Member, now: float, *, is_waiting: bool, has_step_left: bool) -> Send | None:
+        """Decide whether a learner that has just reported trains on, stands by or stops.
+
+        In a run by epochs, its leases decide instead.
+
+        Args:
+            member: The learner.
+            now: Seconds on a monotonic clock.
+            is_waiting: Whether it waits for this decision.
+            has_step_left: Whether the run has enough tokens left for another step of it.
+        """
+        if self._workload.counts_epochs or member.instruction not in MAY_TRAIN or member.activity in FINISHED:
+            return None
+        is_done = is_waiting and (not has_step_left or self._is_rest_negligible(member, now))
+        if is_done and not self._may_lose_work(now):
+            return _stop(member)
+        is_spared = is_done or self._leaves_rest_to_others(member, now)
+        member.transition(Event.SPARED if is_spared else Event.NEEDED)
+        if is_spared and is_waiting and member.activity is not Activity.STANDING_BY:
+            member.transition(Event.STANDS_BY)
+            member.begin_delivery(now)
+        return None
+
+    def stop_if_delivered(self, now: float) -> list[Send]:
+        """Stop the learners that stand by, if a merge has secured the last tokens of the run."""
+        spared = [member for member in self._members.connected() if member.instruction is Instruction.STAND_BY]
+        if not spared or self._may_lose_work(now):
+            return []
+        return [_stop(member) for member in spared if self._is_rest_negligible(member, now)]
+
+    def _leaves_rest_to_others(self, member: Member, now: float) -> bool:
+        if not member.can_help:
+            return member.instruction is Instruction.STAND_BY
         # It completes the step that it has begun.
         return self.steps_left(member, now) < 2
+
+    def _is_rest_negligible(self, member: Member, now: float) -> bool:
+        """Return whether the tokens that are left are not worth another delivery by a learner that stands by."""
+        if member.activity is not Activity.STANDING_BY or self._workload.counts_steps:
+            return False
+        rounding = sum(map(self._workload.share_of_step, self._members.present)) / 2
+        delivery = self._share_per_second(member) * self._delivery_seconds(member)
+        return self._workload.share_left(member, now) <= max(rounding, min(delivery, NEGLIGIBLE_SHARE))
+
+    def _may_lose_work(self, now: float) -> bool:
+        """Return whether the run counts on steps that another learner would have to repeat if they never arrive."""
+        helping = [member for member in self._members.expected(now) if member.can_help]
+        return len(helping) > 1 and any(self._has_work_at_risk(member, now) for member in helping)
+
+    def _has_work_at_risk(self, member: Member, now: float) -> bool:
+        if member.connection not in LINKED:
+            return member.settled_steps < member.steps
+        is_training = member.activity is Activity.ACTIVE and member.present(now)
+        return self._traffic.upload_seconds(member) > 0 and (is_training or member.num_undelivered > 0)
 
     def is_too_late(self, member: Member, now: float) -> bool:
         """Return whether the others could repeat a learner's work, and do the rest, before its updates arrive."""
@@ -59,15 +110,13 @@ class Deliveries:
             return False
         work = self._workload.share_left(member, now)
         if member.can_help and member.steps:
-            settled_steps = max(min(held.merged_steps for held in member.fragments), member.discarded_steps)
             # Steps that it took alone have used up the schedule, so the others would not repeat them.
-            spent_share = (member.alone_at_step - settled_steps) * self._workload.share_of_step(member)
+            spent_share = (member.alone_at_step - member.settled_steps) * self._workload.share_of_step(member)
             if self._workload.counts_steps and spent_share > LENGTH_TOLERANCE:
                 return False
-            work += max(member.steps - settled_steps, 0) * self._workload.share_of_step(member)
+            work += max(member.steps - member.settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
-                num_left = sum(member.fragments[index].merged_steps < member.steps for index in member.to_merge)
-                seconds = self._upload_seconds(member, num_left - 1)
+                seconds = self._upload_seconds(member, member.num_undelivered - 1)
         return self._work_within(seconds, quicker) > work
 
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
@@ -103,6 +152,11 @@ class Deliveries:
     def _combined(self, amounts: list[float]) -> float:
         """Return how far learners advance the run together. A run by steps follows the fastest."""
         return max(amounts) if self._workload.counts_steps else sum(amounts)
+
+
+def _stop(member: Member) -> Send:
+    member.transition(Event.STOP_SENT)
+    return Send((member.learner_id,), Stop(reason="the run has trained its tokens"))
 
 
 def _takes_work(member: Member) -> bool:

@@ -8,11 +8,12 @@ from enum import Enum, auto
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.member_states import (
     FINISHED,
     IN_ROUNDS,
     LINKED,
+    MAY_TRAIN,
     RELEASED,
     STARTED,
     Activity,
@@ -22,6 +23,7 @@ from hf_diloco.protocol.syncer.member_states import (
     Standing,
 )
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member, Members
+from hf_diloco.protocol.syncer.workload import Workload
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
@@ -64,13 +66,19 @@ class Ending:
     """Decides when the run moves on to its next phase."""
 
     def __init__(
-        self, config: SyncerConfig, members: Members, phase: RunPhase, completion: Completion | None = None
+        self,
+        config: SyncerConfig,
+        members: Members,
+        phase: RunPhase,
+        completion: Completion | None = None,
+        workload: Workload | None = None,
     ) -> None:
         self.phase = phase
         self.expects_checkpoints = False  # a learner has brought steps from an outage, so absent ones may have some too
         self._config = config
         self._members = members
         self._completion = completion
+        self._workload = workload or Workload()
         self._finish_at: float | None = None  # when to stop the learners that are still training
         self._uploader: int | None = None  # the first learner that held the final values
         self._saved_at = 0.0  # when the final values were saved
@@ -96,13 +104,18 @@ class Ending:
         return self._stopped_early_at > -math.inf
 
     def stop_stragglers(self, now: float) -> list[Send]:
-        """Stop any learners that are still training ``finish_wait_seconds`` after one has completed the run."""
+        """Stop any learners that are still training ``finish_wait_seconds`` after one has completed the run.
+
+        Those that stand by are stopped at once, and also if a script has considered the training done.
+        """
         if self._finish_at is None:
             self._check_finished(now)
         actions: list[Send] = []
-        if self.phase is not RunPhase.TRAINING or (self._finish_at is not None and now >= self._finish_at):
+        stops_all = self.phase is not RunPhase.TRAINING or (self._finish_at is not None and now >= self._finish_at)
+        if stops_all or self._finish_at is not None or self.has_stopped_early:
             for member in self._members.connected():
-                if member.instruction is Instruction.TRAIN and member.activity not in FINISHED:
+                is_due = member.instruction in MAY_TRAIN and (stops_all or member.stands_by)
+                if is_due and member.activity not in FINISHED:
                     member.transition(Event.STOP_SENT)
                     actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
@@ -140,20 +153,40 @@ class Ending:
         if self._finish_at is None:
             return now >= self._gives_up_at()
         if now >= self._finish_at:
-            return now >= self._pauses_end_at() and all(member.activity in FINISHED for member in self._members.present)
+            return now >= self._pauses_end_at(now) and all(
+                member.activity in FINISHED for member in self._members.present
+            )
         if self.expects_checkpoints:
             return not self._unfinished()
         training = [member for member in self._members.connected() if member.instruction in STARTED and member.can_help]
+        training = [member for member in training if not self._was_replaced(member, now)]
         return bool(training) and all(member.activity in FINISHED for member in training)  # includes idle learners
 
-    def _pauses_end_at(self) -> float:
+    def _was_replaced(self, member: Member, now: float) -> bool:
+        """Return whether a learner has been busy for so long that the others have trained its last examples."""
+        is_busy = member.steps > 0 and not member.present(now)
+        return is_busy and self._workload.counts_epochs and self._workload.share_left(member, now) == 0
+
+    def _pauses_end_at(self, now: float) -> float:
         """Return until when the final merges wait for the steps of learners that are busy, as with an evaluation."""
         assert self._finish_at is not None
+        deadlines = [self._finish_at]
         if not self._config.is_automatic("finish_wait_seconds"):
             return self._finish_at
-        busy = [one for one in self._members.connected() if one.steps and one.can_help and one.activity not in FINISHED]
-        silent_at = [member.alive_at + max(IDLE_SECONDS, IDLE_STEPS * member.step_seconds) for member in busy]
-        return min(max([self._finish_at, *silent_at]), self._finish_at + _LONG_PAUSE_SECONDS)
+        for member in self._members.connected():
+            is_busy = member.steps and member.can_help and member.activity not in FINISHED
+            if is_busy and not self._was_replaced(member, now):
+                silent_at = member.alive_at + max(IDLE_SECONDS, IDLE_STEPS * member.step_seconds)
+                deadlines.append(min(silent_at, self._finish_at + self._max_pause_seconds(member)))
+        return max(deadlines)
+
+    def _max_pause_seconds(self, member: Member) -> float:
+        """Return how long a learner's unmerged steps are worth waiting for. A few must not prolong a short run."""
+        unmerged_share = (member.steps - member.settled_steps) * self._workload.share_of_step(member)
+        if unmerged_share > NEGLIGIBLE_SHARE:
+            return _LONG_PAUSE_SECONDS
+        run_seconds = self._workload.last_step * self._members.pace_seconds
+        return min(NEGLIGIBLE_SHARE * run_seconds, _LONG_PAUSE_SECONDS)
 
     def _unfinished(self) -> list[Member]:
         remaining = (member for member in self._members.values() if member.connection is not Connection.LEFT)
@@ -227,7 +260,7 @@ class Ending:
             active_at = max(active_at, member.alive_at)  # it is downloading, and one fragment may take any time
         return active_at + max(self._config.finish_wait_seconds, _LONG_PAUSE_SECONDS, IDLE_STEPS * member.step_seconds)
 
-    def deadlines(self) -> list[float]:
+    def deadlines(self, now: float) -> list[float]:
         """Return the times at which to stop stragglers, or to give up on unresponsive learners."""
         if self.phase is RunPhase.FINISHED:
             linked = [member for member in self._members.connected() if member.instruction not in RELEASED]
@@ -237,4 +270,4 @@ class Ending:
             return []
         if self._finish_at is None:
             return [self._gives_up_at()]
-        return [self._finish_at, self._pauses_end_at()]
+        return [self._finish_at, self._pauses_end_at(now)]

@@ -27,6 +27,7 @@ class Instruction(Enum):
 
     WAIT = auto()
     TRAIN = auto()
+    STAND_BY = auto()  # take no more steps, unless the others fail to complete the run
     STOP = auto()
     EXIT = auto()  # it holds the final parameters
     EXIT_UNSTARTED = auto()  # likewise, but it joined when training was over
@@ -37,6 +38,7 @@ class Activity(Enum):
 
     ACTIVE = auto()
     OUT_OF_DATA = auto()  # waits until data is available or the run has completed its epochs
+    STANDING_BY = auto()  # likewise, in a run by steps or tokens
     FINISHED = auto()  # waits for the final parameters
     FINISHED_EARLY = auto()  # likewise, but its data or its loop ended before the run did
 
@@ -79,20 +81,26 @@ class Event(Enum):
     LEAVES = auto()  # Goodbye(for_good=True)
     LACKS_DATA = auto()  # DataRequest(is_waiting=True)
     HAS_DATA = auto()  # DataRequest(is_waiting=False)
+    STANDS_BY = auto()  # Progress(expects_end=True), if it is told to stand by
+    STEPS = auto()  # Progress with a new step
     FINISHES = auto()  # Progress(finished=True)
     FALLS_SHORT = auto()  # the syncer finds that the run is incomplete, although the learner has finished
     START_SENT = auto()
+    SPARED = auto()  # the syncer needs no more steps from it for now
+    NEEDED = auto()
     STOP_SENT = auto()
     RELEASE_SENT = auto()
 
 
 # Groups of states that the protocol treats alike.
 LINKED = (Connection.CONNECTED, Connection.LEAVING)
-STARTED = (Instruction.TRAIN, Instruction.STOP, Instruction.EXIT)
-IN_ROUNDS = (Instruction.TRAIN, Instruction.STOP)
+MAY_TRAIN = (Instruction.TRAIN, Instruction.STAND_BY)
+IN_ROUNDS = (*MAY_TRAIN, Instruction.STOP)
+STARTED = (*IN_ROUNDS, Instruction.EXIT)
 RELEASED = (Instruction.EXIT, Instruction.EXIT_UNSTARTED)
 FINISHED = (Activity.FINISHED, Activity.FINISHED_EARLY)
-OUT_OF_WORK = (Activity.OUT_OF_DATA, Activity.FINISHED_EARLY)  # the run continues without it
+WAITING = (Activity.OUT_OF_DATA, Activity.STANDING_BY)  # it would train again
+OUT_OF_WORK = (*WAITING, Activity.FINISHED_EARLY)  # the run continues without it
 
 CONNECTION_TRANSITIONS: Transitions[Event, Connection] = {
     Event.CONNECTS: dict.fromkeys(Connection, Connection.CONNECTED),  # it repeats `Leaving` on a new connection
@@ -107,26 +115,34 @@ INSTRUCTION_TRANSITIONS: Transitions[Event, Instruction] = {
         Instruction.STOP: Instruction.TRAIN,
         Instruction.EXIT: Instruction.TRAIN,
         Instruction.EXIT_UNSTARTED: Instruction.WAIT,
-        **ignored_in(Instruction.WAIT, Instruction.TRAIN),
+        **ignored_in(Instruction.WAIT, *MAY_TRAIN),
     },
-    Event.START_SENT: {Instruction.WAIT: Instruction.TRAIN, **ignored_in(Instruction.TRAIN)},
-    Event.STOP_SENT: {Instruction.TRAIN: Instruction.STOP},
-    Event.RELEASE_SENT: {
-        Instruction.WAIT: Instruction.EXIT_UNSTARTED,
-        Instruction.TRAIN: Instruction.EXIT,
-        Instruction.STOP: Instruction.EXIT,
-    },
+    Event.START_SENT: {Instruction.WAIT: Instruction.TRAIN, **ignored_in(*MAY_TRAIN)},
+    Event.SPARED: dict.fromkeys(MAY_TRAIN, Instruction.STAND_BY),
+    Event.NEEDED: dict.fromkeys(MAY_TRAIN, Instruction.TRAIN),
+    Event.STOP_SENT: dict.fromkeys(MAY_TRAIN, Instruction.STOP),
+    Event.RELEASE_SENT: {Instruction.WAIT: Instruction.EXIT_UNSTARTED, **dict.fromkeys(IN_ROUNDS, Instruction.EXIT)},
 }
 
+_RESUMING = {Activity.STANDING_BY: Activity.ACTIVE, **ignored_in(Activity.ACTIVE, Activity.OUT_OF_DATA, *FINISHED)}
+
 ACTIVITY_TRANSITIONS: Transitions[Event, Activity] = {
+    # A new connection has lost the requests for its last updates, so a learner begins to stand by again.
+    Event.CONNECTS: _RESUMING,
     Event.LACKS_DATA: {
         Activity.ACTIVE: Activity.OUT_OF_DATA,
         Activity.FINISHED: Activity.FINISHED_EARLY,
         **ignored_in(*OUT_OF_WORK),
     },
-    Event.HAS_DATA: {Activity.OUT_OF_DATA: Activity.ACTIVE, **ignored_in(Activity.ACTIVE, *FINISHED)},
+    Event.HAS_DATA: {
+        Activity.OUT_OF_DATA: Activity.ACTIVE,
+        **ignored_in(Activity.ACTIVE, Activity.STANDING_BY, *FINISHED),
+    },
+    Event.STANDS_BY: dict.fromkeys((Activity.ACTIVE, *WAITING), Activity.STANDING_BY) | ignored_in(*FINISHED),
+    Event.STEPS: _RESUMING,
     Event.FINISHES: {
         Activity.ACTIVE: Activity.FINISHED,
+        Activity.STANDING_BY: Activity.FINISHED,
         Activity.OUT_OF_DATA: Activity.FINISHED_EARLY,
         **ignored_in(*FINISHED),
     },

@@ -162,6 +162,13 @@ class Member:
         return self.standing is Standing.COUNTS
 
     @property
+    def stands_by(self) -> bool:
+        """Whether the learner's schedule must keep it from taking steps."""
+        if self.instruction is Instruction.STOP:
+            return self.activity is Activity.STANDING_BY
+        return self.instruction is Instruction.STAND_BY
+
+    @property
     def is_hung(self) -> bool:
         return self.standing is Standing.HUNG
 
@@ -190,6 +197,16 @@ class Member:
     def tokens_per_second(self) -> float:
         """The learner's recent speed. Its first report gives an estimate, and before that the speed is 0."""
         return self.throughput.tokens_per_second or self.tokens / max(self.steps, 1) / self.step_seconds
+
+    @property
+    def settled_steps(self) -> int:
+        """The inner step up to which the learner's work is merged in every fragment, or discarded."""
+        return max(min(held.merged_steps for held in self.fragments), self.discarded_steps)
+
+    @property
+    def num_undelivered(self) -> int:
+        """The number of fragments that lack the last steps of a learner which delivers them."""
+        return sum(self.fragments[index].merged_steps < self.steps for index in self.to_merge)
 
     @property
     def num_late_requests(self) -> int:
@@ -244,6 +261,8 @@ class Member:
         if state == "joining":
             missing = f"has {self.num_held} of {len(self.fragments)} fragments"
             return "waiting for the run to start" if self.healed else missing
+        if state == "training" and self.activity is Activity.STANDING_BY:
+            return "has done its part; standing by until the last updates arrive"
         if state == "training" and self.activity in OUT_OF_WORK:
             return "has no data left; waiting for the other learners"
         if state in ("training", "idle") and self.progressed_at is not None:

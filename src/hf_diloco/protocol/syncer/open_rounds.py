@@ -429,9 +429,18 @@ class OpenRounds:
             return None
         upload = min((update.wire_format for update in round.updates.values()), key=relative_size)
         download = self._traffic.plan.download_format
-        if all(member.connection is Connection.LEAVING for member in self._members.working):  # it may be the last
+        if self._may_be_last(round):
             download = max(download, PRECISE_FORMAT, key=relative_size)
         return None if upload == download == self._config.wire_format else Formats(upload, download)
+
+    def _may_be_last(self, round: OpenRound) -> bool:
+        """Return whether no later merge of the fragment is sure to correct the rounding of this one."""
+        for learner_id, update in round.updates.items():
+            member = self._members[learner_id]
+            # It has to download this merge before it can send its remaining steps.
+            if member.connection is Connection.CONNECTED and member.can_help and 0 < update.at_step < member.steps:
+                return False
+        return all(member.connection is Connection.LEAVING for member in self._members.working)
 
     def take_merged(self, round_id: RoundId) -> OpenRound | None:
         """Remove and return the round with this id, or return ``None`` if it is not being merged."""

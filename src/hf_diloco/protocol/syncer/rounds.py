@@ -131,7 +131,7 @@ class Rounds:
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
-        self._ending = Ending(config, self.members, phase, completion)
+        self._ending = Ending(config, self.members, phase, completion, self._workload)
         self.deliveries = Deliveries(config, self.members, self.traffic, self._workload)
         self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self._workload)
         self.hangs = self._standings.hangs
@@ -179,19 +179,13 @@ class Rounds:
         """Decide on the standing of a learner that has sent a data report, before that is answered and handled."""
         return self._standings.review(self.members[learner_id], now)
 
-    def stop_if_due(self, learner_id: int, now: float, *, has_trained_tokens: bool) -> ms.Stop | None:
-        """Return the message to send if a learner that has just reported a step should take no more."""
+    def instruct(self, learner_id: int, now: float, *, is_waiting: bool, has_step_left: bool) -> list[Action]:
+        """Decide whether a learner that has just reported takes more steps. See :meth:`Deliveries.instruct`."""
         member = self.members[learner_id]
-        if member.instruction is not Instruction.TRAIN:
-            return None
-        if self.deliveries.must_stop(member, now):
-            reason = "its last updates take as long as the rest of the run"
-        elif has_trained_tokens:
-            reason = "the run has trained its tokens"
-        else:
-            return None
-        member.transition(Event.STOP_SENT)
-        return ms.Stop(reason=reason)
+        activity = member.activity
+        if stop := self.deliveries.instruct(member, now, is_waiting=is_waiting, has_step_left=has_step_left):
+            return [stop]
+        return [] if member.activity is activity else self._next_actions(now)
 
     def verdict(self, learner_id: int, update: ms.Update) -> Verdict | None:
         """Return why a valid update must not be merged, if there is a reason. Call this before :meth:`handle`."""
@@ -213,6 +207,7 @@ class Rounds:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
         if (round := self.open_rounds.take_merged(round_id)) is not None:
             self._take_version(round, now)
+            self._actions += self.deliveries.stop_if_delivered(now)
         return self._next_actions(now)
 
     def saved(self, now: float) -> list[Action]:
@@ -424,6 +419,7 @@ class Rounds:
             member.steps = message.steps
             member.tokens = message.tokens
             member.throughput.record(message)
+            member.transition(Event.STEPS)
             if member.can_help and all(other is member for other in self.members.working):
                 member.alone_at_step = member.steps
             member.progressed_at = now
@@ -659,7 +655,7 @@ class Rounds:
             self._actions.append(Send(tuple(learner_ids), message))
 
     def _next_deadline(self, now: float) -> float | None:
-        deadlines = self._ending.deadlines() + self.members.deadlines()
+        deadlines = self._ending.deadlines(now) + self.members.deadlines()
         if not self.started:
             deadlines.append(self._starts_at)
         return min((deadline for deadline in deadlines if now < deadline < math.inf), default=None)

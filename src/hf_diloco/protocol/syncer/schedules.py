@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.protocol.syncer.member_states import FINISHED, Instruction
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.recipe import Recipe
 
@@ -45,7 +45,8 @@ class Schedules:
         learner = self._learners[learner_id] = _Learner(adaptation, held, at_step)
         if at_step and run.progress:  # its next report tells which of its steps the progress refers to
             return None
-        wanted = self._wanted(learner_id, run)
+        # The member may still describe a previous process, so the next report decides whether this one stands by.
+        wanted = self._wanted(learner_id, run)._replace(stands_by=held.stands_by)
         return None if wanted == held._replace(min_global_step=0.0) else _send(learner, wanted, at_step)
 
     def set_back(self, learner_id: int, num_steps: int) -> None:
@@ -75,6 +76,8 @@ class Schedules:
         if run.progress < held.progress and self._awaits_reports(now):
             run, is_waiting = held, False
         wanted = self._wanted(learner_id, run)
+        if held.stands_by and wanted.stands_by:
+            return None
         return _send(learner, wanted, member.steps) if is_waiting or _differs(held, wanted) else None
 
     def take_paused(self, progress: float, now: float) -> list[Member]:
@@ -87,6 +90,8 @@ class Schedules:
     def _is_paused(self, member: Member, now: float) -> bool:
         if member.progressed_at is None or member.activity in FINISHED:
             return member.instruction is Instruction.WAIT and not member.global_step
+        if member.activity is Activity.STANDING_BY:  # it keeps reporting
+            return False
         step_seconds = member.step_seconds
         learner = self._learners.get(member.learner_id)
         if learner is not None and learner.held.num_datasets > 1:  # it extrapolates only one step of a faster learner
@@ -114,6 +119,7 @@ class Schedules:
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),
             keeps_gradient_norm=float(config.merge == "rms" and num_learners > 1),
+            stands_by=float(learner_id in self._members and self._members[learner_id].stands_by),
         )
         return wanted if self._recipe is None else self._recipe.adapt(learner_id, wanted)
 

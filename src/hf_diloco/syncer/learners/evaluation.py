@@ -10,6 +10,7 @@ from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_totals import Evaluation
@@ -40,12 +41,16 @@ class EvaluationSchedule:
         every = self._rounds.config.eval_every
         if every is None or self.evaluator is not None or self._rounds.phase is not RunPhase.TRAINING:
             return
-        if outer_step // every > self._last_step // every and (present := self._rounds.present(time.monotonic())):
-            self.evaluator = min(present, key=evaluator_rank).learner_id
+        if outer_step // every > self._last_step // every and (available := self._available(time.monotonic())):
+            self.evaluator = min(available, key=evaluator_rank).learner_id
             self.has_begun, self._requested_step = False, outer_step
             self._step_before_request, self._last_step = self._last_step, outer_step
             best = self._ledger.best_evaluation
             self._links.send([self.evaluator], ms.Evaluate(best_score=best and best.score))
+
+    def _available(self, now: float) -> list[Member]:
+        """Return the learners that can evaluate. One that stands by does not return to its script."""
+        return [member for member in self._rounds.present(now) if not member.stands_by]
 
     @property
     def requested_step(self) -> int | None:
@@ -60,7 +65,9 @@ class EvaluationSchedule:
         """Give up on an evaluator that hangs or became idle before it began, so that another learner is asked."""
         if self.evaluator is None:
             return
-        if self.evaluator in hung or not (self.has_begun or self._rounds.members[self.evaluator].present(now)):
+        if self.evaluator in hung or not (
+            self.has_begun or self._rounds.members[self.evaluator] in self._available(now)
+        ):
             self.evaluator = None
             if not self.has_begun:  # otherwise the evaluation itself may hang, and would stop one learner after another
                 self._last_step = self._step_before_request

@@ -17,7 +17,7 @@ from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.recipe import Recipe
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.rounds import Action, Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
 from hf_diloco.storage.run_length import Unit
@@ -192,10 +192,10 @@ class SharedProgress:
         if self._rounds.members[learner_id].activity in FINISHED:  # no later report would set its clock back
             self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
 
-    def review(self, learner_id: int, report: ms.Progress) -> None:
-        """Update the progress and the schedules after a learner's report."""
+    def review(self, learner_id: int, report: ms.Progress) -> list[Action]:
+        """Update the progress and the schedules after a learner's report, and return the actions that follow."""
         if self._rounds.phase is not RunPhase.TRAINING:
-            return
+            return []
         now = time.monotonic()
         member, working = self._rounds.members[learner_id], self._rounds.members.working
         self._reviewed_at = now
@@ -204,13 +204,13 @@ class SharedProgress:
             self.recipe.review(self._rounds.outer_step)
         self._measure.estimate(working, now)
         position = self._measure.position(working, member.step_seconds, now)
-        has_trained_tokens = report.expects_end and not position.has_step_left
-        if stop := self._rounds.stop_if_due(learner_id, now, has_trained_tokens=has_trained_tokens):
-            self._links.send([learner_id], stop)
-        elif not has_trained_tokens:
-            self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=report.expects_end))
+        is_waiting = report.expects_end
+        actions = self._rounds.instruct(learner_id, now, is_waiting=is_waiting, has_step_left=position.has_step_left)
+        if not (is_waiting and member.instruction is Instruction.STOP):
+            self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=is_waiting))
         self._announce(now)
         self._warn_of_early_end(member, now)
+        return actions
 
     def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
         """Pass a report to the data distribution, which leases no more than the learner can deliver in time."""
