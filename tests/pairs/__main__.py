@@ -28,9 +28,10 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def run_seed(seed: int, args: argparse.Namespace) -> list[str]:
-    """Run one pair, print what the options ask for, and return its problems."""
+def run_seed(seed: int, args: argparse.Namespace) -> dict[str, str | None]:
+    """Run one pair, print what the options ask for, and return its problems with the exceptions that cover them."""
     from pairs.checks import problems_of, run_pair
+    from pairs.exceptions import exception_for
     from pairs.jobs import draw_pair
 
     began_at = time.process_time()
@@ -38,7 +39,7 @@ def run_seed(seed: int, args: argparse.Namespace) -> list[str]:
         pair = run_pair(*draw_pair(seed, args.scale))
     except Exception as error:
         traceback.print_exc()
-        return [f"error: {error!r}"]
+        return {f"error: {error!r}": None}
     problems = problems_of(pair)
     if args.logs:
         print("Without the extra learner:", *pair.without.log, "With it:", *pair.with_extra.log, sep="\n")
@@ -47,7 +48,7 @@ def run_seed(seed: int, args: argparse.Namespace) -> list[str]:
     if not problems and not args.quiet:
         ratio = pair.with_extra.seconds / pair.without.seconds
         print(f"seed {seed} passed: {ratio:.2f} of the time, {time.process_time() - began_at:.1f} CPU s", flush=True)
-    return problems
+    return {problem: exception_for(pair, problem) for problem in problems}
 
 
 def main() -> int:
@@ -57,10 +58,11 @@ def main() -> int:
     num_failed = 0
     for seed in seeds:
         problems = run_seed(seed, args)
-        for problem in problems:
-            print(f"seed {seed} FAILED {problem}", flush=True)
-        kinds.update(problem.partition(":")[0] for problem in problems)
-        num_failed += bool(problems)
+        for problem, exception in problems.items():
+            verdict = f"is an exception ({exception})," if exception else "FAILED"
+            print(f"seed {seed} {verdict} {problem}", flush=True)
+            kinds[exception or problem.partition(":")[0]] += 1
+        num_failed += None in problems.values()
         if seed == seeds[0]:
             # Later collections need not visit the objects of the imported libraries.
             gc.freeze()

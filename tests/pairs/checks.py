@@ -38,23 +38,25 @@ def problems_of(pair: Pair) -> list[str]:
     return [*_check_time(pair), *_check_work(pair), *_check_datasets(pair)]
 
 
+def excess_seconds(pair: Pair) -> float:
+    """Return the delay beyond the tolerance and the time to repeat the work that died with the extra learner."""
+    repeat_seconds = pair.with_extra.interrupted[-1] / pair.job.examples_per_second
+    return pair.with_extra.seconds - (1 + TOLERANCE) * pair.without.seconds - repeat_seconds
+
+
 def _check_time(pair: Pair) -> Iterator[str]:
-    """With shared data, the model may only be later by the time to repeat the work that died with the extra learner."""
-    job, extra, without, with_extra = pair
-    if extra.dataset != SHARED:
-        return
-    repeat_seconds = with_extra.interrupted[-1] / job.examples_per_second
-    if with_extra.seconds > (1 + TOLERANCE) * without.seconds + repeat_seconds:
-        yield f"later: the job took {with_extra.seconds / without.seconds:.2f} times as long"
+    if pair.extra.dataset == SHARED and excess_seconds(pair) > 0:
+        yield f"later: the job took {pair.with_extra.seconds / pair.without.seconds:.2f} times as long"
+
+
+def missing_work(pair: Pair) -> float:
+    """Return by how many examples the merged work falls short of the tolerance."""
+    return (1 - TOLERANCE) * _merged_work(pair.job, pair.without) - _merged_work(pair.job, pair.with_extra)
 
 
 def _check_work(pair: Pair) -> Iterator[str]:
-    job, extra, without, with_extra = pair
-    expected = _merged_work(job, without)
-    if job.unit == "steps":
-        # Such a run ends when its fastest learner has taken the steps, so a faster one leaves the others less time.
-        expected *= min(job.with_machine(extra).num_examples / job.num_examples, 1)
-    if (share := _merged_work(job, with_extra) / expected) < 1 - TOLERANCE:
+    if missing_work(pair) > 0:
+        share = _merged_work(pair.job, pair.with_extra) / _merged_work(pair.job, pair.without)
         yield f"less work: {share:.2f} times as much was merged"
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from pairs.checks import problems_of, run_pair
+from pairs.exceptions import exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair
 
 pytestmark = pytest.mark.fast
@@ -43,6 +44,14 @@ def test_slow_machine_returns_the_examples_that_it_would_train_too_late():
     pair = checked_pair(NEAR, replace(NEAR, step_seconds=16, start_seconds=80))
     assert pair.with_extra.merged[1] >= 4
     assert sum(pair.with_extra.trained) == 200
+
+
+def test_exception_covers_only_a_delay_within_its_bound():
+    pair = checked_pair(NEAR, replace(NEAR, incident=Incident("crash", at_seconds=0.5)))
+    for delay, is_covered in (50, True), (80, False):
+        later = pair._replace(with_extra=replace(pair.with_extra, seconds=pair.without.seconds + delay))
+        (problem,) = problems_of(later)
+        assert bool(exception_for(later, problem)) == is_covered
 
 
 @pytest.mark.parametrize("seed", [40, 41, 42])

@@ -120,5 +120,5 @@ def test_wait_for_an_absent_learner_depends_on_why_the_other_has_left(goodbye, a
     ending.record_goodbye(Goodbye(reason="", **goodbye), 100.0)
     assert not ending.begins_to_drain(ends_at - 1 if ends_at else 1e9)
     if ends_at:
-        assert ends_at in ending.deadlines() + members.deadlines()
+        assert ends_at in ending.deadlines(101.0) + members.deadlines()
         assert ending.begins_to_drain(ends_at)

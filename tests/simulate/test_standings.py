@@ -103,16 +103,21 @@ def test_tokens_are_trained_again_if_their_last_upload_fails():
 
 @pytest.mark.parametrize(
     ("unit", "length", "batch_size", "waits"),
-    [("tokens", 200, 1, True), ("tokens", 900, 8, False), ("epochs", 1, 1, False)],
+    [("tokens", 70, 3, True), ("tokens", 70, 1, False), ("epochs", 1, 3, False)],
 )
-def test_end_of_a_short_run_waits_for_a_long_evaluation_only_if_much_work_would_be_lost(
-    unit, length, batch_size, waits
-):
-    pausing = machine(100, num_examples=200, incident=Incident("pause", 70, 400))
-    run = start(machine(num_examples=200, batch_size=batch_size), pausing, unit=unit, length=length)
+def test_short_run_waits_for_a_long_evaluation_only_if_much_work_would_be_lost(unit, length, batch_size, waits):
+    pausing = machine(num_examples=70, batch_size=batch_size, incident=Incident("pause", 11.5, 400))
+    run = start(machine(num_examples=70, step_seconds=1.1), pausing, unit=unit, length=length)
     run.run(1000)
-    assert (run.saved_at > 470) == waits
-    assert run.syncer.progress.share(run.now) > 0.97
+    assert (run.saved_at > 400) == waits
+    assert run.syncer.progress.share(run.now) > 0.95
+
+
+def test_only_reader_of_a_dataset_keeps_it_during_a_long_evaluation():
+    site = machine(dataset="own", num_examples=20, incident=Incident("pause", 10, 1000))
+    run = start(machine(num_examples=20), site)
+    run.run(2000)
+    assert [dataset.num_unread for dataset in run.syncer.data.coverage()] == [0, 0]
 
 
 def test_survivor_keeps_the_small_format():

@@ -394,6 +394,9 @@ class DataLedger:
             return math.inf  # the run can end without this data, and `revoke` covers a learner that hangs
         seconds = IDLE_SECONDS if dataset == wanted else _MIN_STALL_SECONDS
         active_at = max(member.linked_at, member.progressed_at or 0.0, self._requested_at.get(learner_id, 0.0))
+        if self._active(dataset).keys() == {learner_id}:
+            # No other learner would train this data, so it is kept during an evaluation of any length.
+            active_at = max(active_at, member.alive_at)
         idle_seconds = IDLE_STEPS * member.step_seconds
         if dataset == wanted and waiter is not None and waiter.steps:
             # A much faster learner would lose hundreds of its own steps in that time.

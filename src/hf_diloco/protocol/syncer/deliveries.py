@@ -115,8 +115,8 @@ class Deliveries:
             if self._workload.counts_steps and spent_share > LENGTH_TOLERANCE:
                 return False
             work += max(member.steps - member.settled_steps, 0) * self._workload.share_of_step(member)
-            if member.activity is not Activity.ACTIVE:  # it is delivering, and one update may be about to arrive
-                seconds = self._upload_seconds(member, member.num_undelivered - 1)
+            if member.activity is not Activity.ACTIVE:
+                seconds = self._upload_seconds(member, _num_unsent(member))
         return self._work_within(seconds, quicker) > work
 
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
@@ -157,6 +157,12 @@ class Deliveries:
 def _stop(member: Member) -> Send:
     member.transition(Event.STOP_SENT)
     return Send((member.learner_id,), Stop(reason="the run has trained its tokens"))
+
+
+def _num_unsent(member: Member) -> int:
+    """Count a learner's last updates without one that may be about to arrive, unless all wait for downloads."""
+    is_blocked = not member.requests and all(member.fragments[index].awaits_merge for index in member.to_merge)
+    return member.num_undelivered if is_blocked else member.num_undelivered - 1
 
 
 def _takes_work(member: Member) -> bool:

@@ -170,9 +170,9 @@ class Ending:
     def _pauses_end_at(self, now: float) -> float:
         """Return until when the final merges wait for the steps of learners that are busy, as with an evaluation."""
         assert self._finish_at is not None
-        deadlines = [self._finish_at]
         if not self._config.is_automatic("finish_wait_seconds"):
             return self._finish_at
+        deadlines = [self._finish_at]
         for member in self._members.connected():
             is_busy = member.steps and member.can_help and member.activity not in FINISHED
             if is_busy and not self._was_replaced(member, now):
@@ -181,12 +181,12 @@ class Ending:
         return max(deadlines)
 
     def _max_pause_seconds(self, member: Member) -> float:
-        """Return how long a learner's unmerged steps are worth waiting for. A few must not prolong a short run."""
-        unmerged_share = (member.steps - member.settled_steps) * self._workload.share_of_step(member)
-        if unmerged_share > NEGLIGIBLE_SHARE:
+        """Return for how much longer a learner's unmerged steps are awaited. A few must not prolong a short run."""
+        num_unmerged_tokens = (1 - member.settled_steps / member.steps) * member.tokens
+        if num_unmerged_tokens > LENGTH_TOLERANCE * sum(one.tokens for one in self._members.values()):
             return _LONG_PAUSE_SECONDS
         run_seconds = self._workload.last_step * self._members.pace_seconds
-        return min(NEGLIGIBLE_SHARE * run_seconds, _LONG_PAUSE_SECONDS)
+        return min(NEGLIGIBLE_SHARE * run_seconds - self._finish_wait_seconds(), _LONG_PAUSE_SECONDS)
 
     def _unfinished(self) -> list[Member]:
         remaining = (member for member in self._members.values() if member.connection is not Connection.LEFT)
