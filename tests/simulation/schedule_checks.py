@@ -71,4 +71,12 @@ def _check_positions_by_work(world: World) -> None:
             share = num_trained / num_examples
             expect(abs(position - share) <= tolerance, f"schedule: {step} follows {share:.0%} of the work")
         num_trained += len(step.examples)
-    expect(reached >= 1 - tolerance, f"schedule: it ends at {reached:.2f}")
+    num_reserved = _num_reserved_examples(world)
+    expect(reached >= num_examples / (num_examples + num_reserved) - tolerance, f"schedule: it ends at {reached:.2f}")
+
+
+def _num_reserved_examples(world: World) -> int:
+    """Count the examples for which the schedule keeps room, because their readers might have returned after a stop."""
+    status = world.main.status()
+    absent = {learner.learner_id for learner in status.learners if learner.state == "absent"}
+    return sum(dataset.num_unread or 0 for dataset in status.coverage if absent.issuperset(dataset.learner_ids))

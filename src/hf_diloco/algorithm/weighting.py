@@ -7,11 +7,6 @@ by its share of all the work that was done in the same time, whichever round it 
     w = √(tokens · steps)        s = min(Σ r · steps / (R · n), 1)
 
 Here r is a learner's tokens per second, R the sum over all working learners, and n the mean of the steps by tokens.
-
-The weight is the number of steps times the square root of the batch size. AdamW supplies the other square root, because
-it divides the gradient by its noise, which is lower in a larger batch.
-
-The outer step is multiplied by √s, or by s with `--merge average`.
 """
 
 from __future__ import annotations
