@@ -158,6 +158,9 @@ class _FinishedRun:
             missing = self._tokens_missing(set(range(run.first_mark, len(self._world.steps))))
             expect(merged <= budget + tolerance + unheard, f"budget: {merged} of {budget} tokens, {unheard} cut off")
             expect(merged >= budget - tolerance - missing, f"budget: {merged} of {budget} tokens, {missing:g} lost")
+        if "total_tokens" not in run.options:
+            # A recipe counts the steps of the checkpoint from which the run began.
+            budget *= 1 - latest_run(run.directory).facts.workload.first_step / run.job.num_steps
         if merged < 0.95 * budget and "Trained on" in self._summary:
             expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
 
@@ -267,7 +270,9 @@ class _FinishedRun:
                 # The cause is in the learner's last report, which is lost if its connection breaks before its goodbye.
                 if applies(Check.LOSS_HAS_CAUSE, has_taken_part and row.state == "left"):
                     num_missing -= self._tokens_missing(self._touched_marks(service.process))
-                    expect(num_missing <= row.tokens_overwritten + 1, f"losses: {num_missing:g} without a cause: {row}")
+                    # If the run ends before a learner that was set aside discards its steps, the syncer records why.
+                    num_explained = max(row.tokens_overwritten, row.tokens_lost_by_reason.get("slow_link", 0))
+                    expect(num_missing <= num_explained + 1, f"losses: {num_missing:g} without a cause: {row}")
 
         has_plan = run.job.num_epochs is None and not run.budget and not self._continues_lost_run
         if applies(Check.SUMMARY, has_plan and "Trained on" in self._summary):

@@ -95,7 +95,7 @@ class SharedProgress:
             adaptation = admission.adaptation
             lr_scale = self._run_spec.config.lr_scale
             warnings = [difference_warning(learner_id, difference, lr_scale) for difference in admission.differences]
-        is_first = hello.incarnation == self._run_spec.hello.incarnation
+        is_first = hello.incarnation == self._run_spec.hello.incarnation and not hello.continues_checkpoint
         if is_first and hello.resumed_at and self._run_spec.config.total_tokens:
             warnings.append(
                 f"The run begins from a checkpoint of step {hello.resumed_at:,}, but --total-tokens counts from 0, so "
