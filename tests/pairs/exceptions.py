@@ -6,13 +6,15 @@ from collections.abc import Iterable
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, relative_size
-from hf_diloco.protocol.syncer.members import IDLE_STEPS
+from hf_diloco.protocol.syncer.members import IDLE_STEPS, RETURN_SECONDS
 from pairs.checks import Pair, excess_seconds, missing_work
-from pairs.jobs import Machine
+from pairs.jobs import SHARED, Machine
 
 
 def exception_for(pair: Pair, problem: str) -> str | None:
     """Return the exception whose bound covers a problem, if there is one. The bounds do not add up."""
+    if problem.startswith(("less work", "left out")) and _was_abandoned(pair):
+        return "the readers of a dataset were away for too long"
     if problem.startswith("later"):
         excess, bounds = excess_seconds(pair), _allowed_seconds(pair)
     elif problem.startswith("less work"):
@@ -20,6 +22,22 @@ def exception_for(pair: Pair, problem: str) -> str | None:
     else:
         return None
     return next((name for name, bound in bounds.items() if excess <= bound), None)
+
+
+def _was_abandoned(pair: Pair) -> bool:
+    """Return whether the run has ended after waiting in vain for the learners that could have completed it."""
+    job, extra, _, outcome = pair
+
+    def is_overdue(machine: Machine) -> bool:
+        if not machine.is_interrupted:
+            return False
+        kind, at_seconds, away_seconds = machine.incident
+        wait_seconds = SyncerConfig.finish_wait_seconds if kind == "crash" else RETURN_SECONDS
+        return machine.stays and wait_seconds <= min(away_seconds, outcome.seconds - at_seconds)
+
+    if extra.dataset != SHARED and job.unit == "epochs":
+        return is_overdue(extra) or all(map(is_overdue, job.machines))
+    return bool(extra.incident) and extra.incident.kind == "quit" and all(map(is_overdue, job.machines))
 
 
 def _allowed_seconds(pair: Pair) -> dict[str, float]:

@@ -16,7 +16,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
-from pairs.jobs import Incident, Job, Machine
+from pairs.jobs import SHARED, Incident, Job, Machine
 
 FRAGMENT_SIZE = 2048
 NOTICE_SECONDS = 30.0
@@ -115,6 +115,9 @@ class JobRun(VirtualRun):
         super()._start(learner_id, *arguments)
         learner = self._learners[learner_id]
         learner._poll = partial(self._poll, learner)
+        if any(machine.dataset != SHARED for machine in self._job.machines):
+            # These reports keep a site's dataset in the run during a long download. Other jobs omit them to save time.
+            self._report_alive(learner, until=self.now)
 
     def _poll(self, learner: VirtualLearner, ask: Callable[[], object]) -> None:
         """Let a waiting learner ask for work less and less often, because its requests would dominate the cost."""
@@ -138,7 +141,7 @@ class JobRun(VirtualRun):
             self.preempt(learner_id, notice_seconds, incident.away_seconds)
 
     def _report_alive(self, learner: VirtualLearner, until: float) -> None:
-        """Send the reports of a learner that evaluates."""
+        """Send the reports of a learner that evaluates until the given time, and rarer ones afterwards."""
         if self.now < until:
             learner.send(ms.Alive())
             self.after(ALIVE_SECONDS, partial(self._report_alive, learner, until))

@@ -46,6 +46,19 @@ def test_slow_machine_returns_the_examples_that_it_would_train_too_late():
     assert sum(pair.with_extra.trained) == 200
 
 
+def test_fast_machine_does_not_leave_its_last_steps_to_a_slow_one():
+    pair = checked_pair(
+        replace(NEAR, upload_seconds=3, download_seconds=1), replace(NEAR, step_seconds=16), "steps", 190
+    )
+    assert pair.with_extra.merged[0] == 190
+
+
+def test_end_waits_for_a_long_evaluation_of_the_learner_that_holds_most_of_the_work():
+    pausing = replace(FAR, upload_seconds=700, incident=Incident("pause", at_seconds=70, away_seconds=1900))
+    pair = checked_pair(replace(NEAR, step_seconds=32), pausing, "tokens", 100)
+    assert pair.with_extra.merged == pair.with_extra.trained
+
+
 def test_exception_covers_only_a_delay_within_its_bound():
     pair = checked_pair(NEAR, replace(NEAR, incident=Incident("crash", at_seconds=0.5)))
     for delay, is_covered in (50, True), (80, False):
@@ -54,7 +67,8 @@ def test_exception_covers_only_a_delay_within_its_bound():
         assert bool(exception_for(later, problem)) == is_covered
 
 
-@pytest.mark.parametrize("seed", [40, 41, 42])
+# In the last pair, the shared format is too large for the slow links while their learners stand by.
+@pytest.mark.parametrize("seed", [40, 41, 4203])
 def test_random_pair(seed):
     pair = run_pair(*draw_pair(seed))
     assert problems_of(pair) == [], str(pair)

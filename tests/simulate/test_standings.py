@@ -113,8 +113,9 @@ def test_short_run_waits_for_a_long_evaluation_only_if_much_work_would_be_lost(u
     assert run.syncer.progress.share(run.now) > 0.95
 
 
-def test_only_reader_of_a_dataset_keeps_it_during_a_long_evaluation():
-    site = machine(dataset="own", num_examples=20, incident=Incident("pause", 10, 1000))
+@pytest.mark.parametrize("kind", ["pause", "preemption"])
+def test_run_waits_for_the_only_reader_of_a_dataset(kind):
+    site = machine(dataset="own", num_examples=20, incident=Incident(kind, 10, 1000))
     run = start(machine(num_examples=20), site)
     run.run(2000)
     assert [dataset.num_unread for dataset in run.syncer.data.coverage()] == [0, 0]

@@ -371,8 +371,12 @@ class _FinishedRun:
         """Count the examples that the run has reported as unread because it lost their merges after its last epoch.
 
         A learner that was told that the epochs are complete has left its training loop, and so ends the run. Nor does
-        a run wait for a dataset whose only learner is away.
+        a run wait for a dataset whose only learner is away, or has yet to join.
         """
+        last_merge = max((at for at, event in enumerate(self._tape) if isinstance(event, events.Round)), default=0)
+        joined_in_time = {event.learner_id for event in self._tape[:last_merge] if isinstance(event, events.Join)}
+        if joined_in_time.isdisjoint(coverage.learner_ids) and "was left out" in self._summary:
+            return coverage.num_unread
         has_lost_merges = self._run.has_had("restore", "fill_disk")
         was_too_late = any(service.name in self._world.returned_when_done for service in self._run.learners)
         is_reported = any(isinstance(event, events.Warned) and "left unread" in event.text for event in self._tape)

@@ -26,7 +26,7 @@ from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Activity, Connection
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, Member
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
 _MIN_IDLE_STEPS = 3
@@ -433,9 +433,15 @@ class DataLedger:
         if readers := self._active(data.spec.dataset):
             return not any(map(self._has_work, readers))
         return all(
-            member.connection is not Connection.ABSENT or now >= member.absent_since + self._config.finish_wait_seconds
+            member.connection is not Connection.ABSENT or now >= member.absent_since + self._return_seconds(member)
             for member in filter(None, map(members.get, data.learner_ids))
         )
+
+    def _return_seconds(self, member: Member) -> float:
+        """Return how long a dataset without readers waits for an absent one. One that was preempted should restart."""
+        if member.was_preempted and self._config.is_automatic("finish_wait_seconds"):
+            return RETURN_SECONDS
+        return self._config.finish_wait_seconds
 
 
 def _new_dataset(spec: DataSpec) -> DatasetState:

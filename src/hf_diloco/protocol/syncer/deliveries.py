@@ -122,17 +122,20 @@ class Deliveries:
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
         """Return the others that could deliver the work of ``member`` in under ``seconds``, if they are a quorum."""
         config = self._config
-        seconds -= config.overlap_steps * self._traffic.step_seconds
-        if seconds <= 0 or not accepts_late_updates(config):
+        if seconds <= config.overlap_steps * self._traffic.step_seconds or not accepts_late_updates(config):
             return []
         # A learner that is set aside does not return for a pause or a reconnection of the others.
         others = self._members.expected(now)
         if member.can_help:
             others = [other for other in self._members.connected() if _is_alive(other, now)]
         others = [other for other in others if other is not member and _takes_work(other)]
-        quicker = [other for other in others if self._delivery_seconds(other) < seconds]
+        quicker = [other for other in others if self._delivery_seconds(other) + self._lead_seconds(other) < seconds]
         quicker = [other for other in quicker if self._workload.shares_data(member, other)]
         return quicker if len(quicker) >= config.min_quorum else []
+
+    def _lead_seconds(self, member: Member) -> float:
+        """Return by how much a learner must be quicker to take over any work, since it trains in whole steps."""
+        return self._config.overlap_steps * max(member.step_seconds, self._traffic.step_seconds)
 
     def _delivery_seconds(self, member: Member) -> float:
         """Return how long a learner's link needs to deliver an update of every fragment."""

@@ -45,6 +45,7 @@ class Downloads:
         self._traffic = traffic
         self._current = current
         self._previous = previous
+        self._planned_formats: dict[int, str] = {}  # of each fragment's latest difference
 
     def begin(self, member: Member, outdated: Sequence[int], final: Collection[int]) -> list[Publication]:
         """Return the publications of those ``outdated`` fragments that can be sent now, and mark them as in flight."""
@@ -75,7 +76,7 @@ class Downloads:
             return None
         if self._members.suspended_until is not None and self._traffic.has_slow_download(member):
             exact = replace(exact, is_kept=True)
-        if held.accepts_difference(previous) and self._traffic.keeps_up(member) and not is_final:
+        if held.accepts_difference(previous) and self._keeps_up(member, index) and not is_final:
             return exact
         if not self._traffic.has_slow_download(member):
             return exact
@@ -88,6 +89,15 @@ class Downloads:
         max_coarse_steps = int(_MAX_COARSE_INTERVALS * self._traffic.upload_plan(member).interval)
         catch_up = CatchUp(member.learner_id, wire_format, held.is_rounded, held.digest, max_coarse_steps)
         return replace(exact, base=held.version, catch_up=catch_up)
+
+    def record_merge(self, index: int) -> None:
+        """Remember the format of a fragment's next difference, because the plan may change before it is sent."""
+        self._planned_formats[index] = self._traffic.plan.download_format
+
+    def _keeps_up(self, member: Member, index: int) -> bool:
+        """Return whether a learner could download the differences of all merges, if they were like this one."""
+        wire_format = self._planned_formats.get(index, self._traffic.plan.download_format)
+        return self._traffic.download_fits(member, relative_size(wire_format))
 
     def _has_room_for_exact(self, member: Member, version: Version) -> bool:
         """Return whether a learner that could keep up has the bandwidth for one whole fragment in this interval."""
@@ -110,7 +120,7 @@ class Downloads:
             if held.is_rounded or (held.in_flight or held.version) != self._current[index]:
                 old.append(member.learner_id)
                 continue
-            will_download = member.learner_id in in_step and self._traffic.keeps_up(member)
+            will_download = member.learner_id in in_step and self._keeps_up(member, index)
             if member.upload_meter.is_probing or (self._traffic.has_slow_download(member) and not will_download):
                 new.append(member.learner_id)
         return KeptCopies(tuple(new), tuple(old), expects_checkpoints)

@@ -27,6 +27,8 @@ from hf_diloco.protocol.syncer.workload import Workload
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
+_MAX_SLOWDOWN = 3  # of a learner that may take its last steps after another has completed the run
+_NOISE_SECONDS = 2.0  # a busy host can prolong any step to this
 
 # Returns the share of the run that is complete, given a learner that has finished and the time.
 Completion = Callable[[Member, float], float]
@@ -106,7 +108,7 @@ class Ending:
     def stop_stragglers(self, now: float) -> list[Send]:
         """Stop any learners that are still training ``finish_wait_seconds`` after one has completed the run.
 
-        Those that stand by are stopped at once, and also if a script has considered the training done.
+        Slow ones and those that stand by are stopped at once, the latter also after a script's early stop.
         """
         if self._finish_at is None:
             self._check_finished(now)
@@ -114,11 +116,21 @@ class Ending:
         stops_all = self.phase is not RunPhase.TRAINING or (self._finish_at is not None and now >= self._finish_at)
         if stops_all or self._finish_at is not None or self.has_stopped_early:
             for member in self._members.connected():
-                is_due = member.instruction in MAY_TRAIN and (stops_all or member.stands_by)
+                is_due = member.instruction in MAY_TRAIN and (
+                    stops_all or member.stands_by or self._is_too_slow(member)
+                )
                 if is_due and member.activity not in FINISHED:
                     member.transition(Event.STOP_SENT)
                     actions.append(Send((member.learner_id,), Stop(reason="another learner has finished")))
         return actions
+
+    def _is_too_slow(self, member: Member) -> bool:
+        """Return whether a complete run should not wait for the few steps by which a slow machine's clock is behind."""
+        if self._finish_at is None or not self._config.is_automatic("finish_wait_seconds"):
+            return False
+        # The first step says little, because it may include a compilation.
+        is_measured = member.throughput.tokens_per_second is not None
+        return is_measured and member.step_seconds > max(_MAX_SLOWDOWN * self._members.pace_seconds, _NOISE_SECONDS)
 
     def _check_finished(self, now: float) -> None:
         """Begin to end the run if a learner has completed it. After an earlier end, the others continue."""
@@ -184,7 +196,9 @@ class Ending:
         """Return for how much longer a learner's unmerged steps are awaited. A few must not prolong a short run."""
         num_unmerged_tokens = (1 - member.settled_steps / member.steps) * member.tokens
         if num_unmerged_tokens > LENGTH_TOLERANCE * sum(one.tokens for one in self._members.values()):
-            return _LONG_PAUSE_SECONDS
+            # The others would need this long to repeat them.
+            rate = sum(one.tokens_per_second for one in self._members.present)
+            return max(num_unmerged_tokens / (rate or math.inf), _LONG_PAUSE_SECONDS)
         run_seconds = self._workload.last_step * self._members.pace_seconds
         return min(NEGLIGIBLE_SHARE * run_seconds - self._finish_wait_seconds(), _LONG_PAUSE_SECONDS)
 

@@ -134,9 +134,6 @@ def plan_links(
         before = previous.uploads[who].wire_format if who in previous.uploads else config.wire_format
         # A finer format would fill a longer interval, but the end of the run waits for the last upload.
         formats[who] = fixed_format or finest_format(link.upload / config.sync_every, before)
-        if who in idle and not fixed_format:
-            # It may be sending its last updates, while the steps are now those of a slower machine.
-            formats[who] = min(formats[who], before, key=relative_size)
         own_format = fixed_format or min(finest_format(link.download / interval), shared_format, key=relative_size)
         intervals[who] = link.interval(formats[who], own_format, config.num_fragments)
     min_interval = max(intervals[who] for who in pace_setters)

@@ -101,6 +101,7 @@ class Member:
     linked_at: float = 0.0  # when it last connected
     absent_since: float = 0.0  # when it last disconnected
     absent_because: str = ""  # why it last disconnected
+    was_preempted: bool = False  # at that time
     released_at: float = 0.0
     awaited_until: float = -math.inf  # if it lost its connection while it fetched the final parameters
     global_step: int = 0

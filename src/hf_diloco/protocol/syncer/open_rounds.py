@@ -116,6 +116,13 @@ class OpenRound:
     def collecting(self) -> bool:
         return self.closed_at is None
 
+    def lacks_last_steps(self, member: Member) -> bool:
+        """Return whether a learner that has stopped training will send another update of the fragment."""
+        if update := self.updates.get(member.learner_id):
+            return 0 < update.at_step < member.steps
+        index = self.fragment_index
+        return index in member.to_merge and member.fragments[index].merged_steps < member.steps
+
     def has_asked(self, member: Member) -> bool:
         """Return whether a learner has answered a request of this round, or still may."""
         request = self.answered.get(member.learner_id) or member.requests.get(self.fragment_index)
@@ -412,6 +419,7 @@ class OpenRounds:
 
     def _merge(self, round: OpenRound, num_asked: int, now: float) -> MergeRound:
         round.closed_at = now
+        self._downloads.record_merge(round.fragment_index)
         quorum_at = round.quorum_at if round.quorum_at is not None else now
         return MergeRound(
             round=round.id,
@@ -434,13 +442,12 @@ class OpenRounds:
         return None if upload == download == self._config.wire_format else Formats(upload, download)
 
     def _may_be_last(self, round: OpenRound) -> bool:
-        """Return whether no later merge of the fragment is sure to correct the rounding of this one."""
-        for learner_id, update in round.updates.items():
-            member = self._members[learner_id]
-            # It has to download this merge before it can send its remaining steps.
-            if member.connection is Connection.CONNECTED and member.can_help and 0 < update.at_step < member.steps:
-                return False
-        return all(member.connection is Connection.LEAVING for member in self._members.working)
+        """Return whether no later merge of the fragment is expected, which would correct the rounding of this one."""
+        if not all(member.connection is Connection.LEAVING for member in self._members.working):
+            return False
+        # A larger download would also delay the remaining updates, which wait for it.
+        staying = [one for one in self._members.present if one.connection is Connection.CONNECTED and one.can_help]
+        return not any(round.lacks_last_steps(member) for member in staying)
 
     def take_merged(self, round_id: RoundId) -> OpenRound | None:
         """Remove and return the round with this id, or return ``None`` if it is not being merged."""

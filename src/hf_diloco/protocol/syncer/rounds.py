@@ -391,6 +391,7 @@ class Rounds:
         if member.connection in LINKED:
             member.absent_since = now
             member.absent_because = message.reason
+            member.was_preempted = message.preempted
             self._standings.record_goodbye(member, message, now)
             is_unannounced = member.connection is Connection.CONNECTED and not message.preempted
             if is_unannounced and self.traffic.model_seconds(member.download_seconds_per_byte):

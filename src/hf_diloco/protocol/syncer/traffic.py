@@ -79,6 +79,11 @@ class Traffic:
         self._refreshed_for = outer_step, candidates
         if step_times := [member.step_seconds for member in self._members.pace_candidates if member.steps]:
             self.step_seconds = heapq.nsmallest(self._config.min_quorum, step_times)[-1]
+        # The steps of a slower machine would allow finer formats, which must not delay the last updates of a fast one.
+        delivering = [
+            member for member in self._members.present if member.num_undelivered and self.upload_seconds(member)
+        ]
+        self.step_seconds = min([self.step_seconds, *(member.step_seconds for member in delivering)])
         measured = [member for member in self._members.connected() if not member.upload_meter.is_probing]
         links = {member.learner_id: self._link_steps(member) for member in measured}
         idle = links.keys() - candidates
@@ -166,10 +171,6 @@ class Traffic:
     def has_slow_download(self, member: Member) -> bool:
         """Return whether a learner that misses a merge lags, because whole fragments would take too long."""
         return allows_lagging(self._config) and not self.download_fits(member, relative_size("fp32"))
-
-    def keeps_up(self, member: Member) -> bool:
-        """Return whether a learner can download the shared difference of every merge."""
-        return self.download_fits(member, relative_size(self.plan.download_format))
 
     def download_format(self, member: Member) -> str:
         """Return the format of a lagging learner's downloads."""
