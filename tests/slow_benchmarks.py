@@ -126,12 +126,12 @@ def test_long_run_benchmark_runs(tmp_path):
     assert figures(output, "memory ratio: syncer #, report #, replay #") == pytest.approx([1, 1, 1], abs=0.2)
 
 
-@pytest.mark.parametrize("system", ["DDP bf16", "PowerSGD", "LocalSGD", "hf-diloco"])
-def test_race_benchmark_runs(tmp_path, system):
-    output = run_benchmark(f"race.py --systems '{system}' --seeds 1 --steps 10 --results new", tmp_path)
-    loss, seconds, megabytes = figures(output, "seed=1.: loss # after # s, # MB")
-    assert loss < UNTRAINED_LOSS
-    assert min(seconds, megabytes) > 0
+def test_race_benchmark_runs(tmp_path):
+    output = run_benchmark("race.py --systems DDP hf-diloco --seeds 1 --steps 10 --results new", tmp_path)
+    for system in ("DDP", "hf-diloco"):
+        loss, seconds, megabytes = figures(output, f"{system}.*seed=1.: loss # after # s, # MB")
+        assert loss < UNTRAINED_LOSS
+        assert min(seconds, megabytes) > 0
 
 
 def test_worth_benchmark_runs(tmp_path):

@@ -1,18 +1,15 @@
-"""Runs one system on two emulated machines for the race (see race.py), and evaluates its snapshots."""
+"""Runs one system for the race (see race.py)."""
 
 from __future__ import annotations
 
 import json
-import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import race_train
-import torch
 from emulated_hosts import CLI, Hosts, emulated_hosts
 from emulated_path import Link, far_address
 
@@ -20,6 +17,9 @@ PORT = 29500
 MACHINES, SERVER = (0, 1), 2
 SERVER_ADDRESS = f"{far_address(SERVER)}:{PORT}"
 LINK = Link(100, 25)  # of each host, so that a round trip between any two takes 50 ms
+ALONE = "One machine"
+BATCH_SECONDS = 0.15
+TUNING_SEED = 0
 _DEADLINE_SECONDS = 900.0
 
 
@@ -33,8 +33,9 @@ class Entry:
     seed: int
 
     @property
-    def label(self) -> str:
-        return f"{self.system} --merge {self.settings['merge']}" if "merge" in self.settings else self.system
+    def is_timed(self) -> bool:
+        """Whether the links are limited and the batches padded. A synchronous system's loss depends on neither."""
+        return self.seed != TUNING_SEED
 
 
 @dataclass(frozen=True)
@@ -42,27 +43,17 @@ class Result:
     """The measurements of one run."""
 
     entry: Entry
-    curve: list[tuple[float, float]]  # seconds and held-out loss
-    num_bytes: int  # across the link of machine 1 in both directions, including packet headers
+    loss: float
+    seconds: float
     num_batches: int  # trained by both machines
-    mean_learning_rate: float  # over those batches, to check that all systems follow the same schedule
-
-    @property
-    def seconds(self) -> float:
-        return self.curve[-1][0]
-
-    @property
-    def final_loss(self) -> float:
-        return self.curve[-1][1]
+    start_seconds: float = 0.0  # the part of `seconds` before the first batch
+    num_bytes: int = 0  # across the link of machine 1 in both directions, including packet headers
 
 
 def _start_server(hosts: Hosts, entry: Entry, peer_python: Path | None) -> None:
     if entry.system == "hf-diloco":
-        flags = [
-            f"--{name.replace('_', '-')}={value}" for name, value in entry.settings.items() if name != "learning_rate"
-        ]
         place = ["--listen", SERVER_ADDRESS, "--run-dir", "run"]
-        hosts.start(SERVER, [*CLI, "syncer", *place, "--expected-learners", len(MACHINES), *flags])
+        hosts.start(SERVER, [*CLI, "syncer", *place, "--expected-learners", len(MACHINES)])
         hosts.wait_until((hosts.directory / "run" / "status.json").exists, "the syncer", _DEADLINE_SECONDS)
     elif entry.system == "torchft":
         flags = ["--min_replicas", len(MACHINES), "--quorum_tick_ms", 100, f"--bind={SERVER_ADDRESS}"]
@@ -71,7 +62,7 @@ def _start_server(hosts: Hosts, entry: Entry, peer_python: Path | None) -> None:
 
 def _start_machine(hosts: Hosts, machine: int, entry: Entry, peer_python: Path | None) -> None:
     script = [race_train.__file__, entry.system, json.dumps(entry.settings), "--machine", machine]
-    script += ["--steps", entry.steps, "--seed", entry.seed]
+    script += ["--steps", entry.steps, "--seed", entry.seed, "--batch-seconds", BATCH_SECONDS if entry.is_timed else 0]
     variables: dict[str, object] = {"GLOO_SOCKET_IFNAME": "far"}
     if entry.system == "hf-diloco":
         command = [*CLI, "join", SERVER_ADDRESS, "--token-file", "run/token", "--learner-id", machine]
@@ -86,27 +77,28 @@ def _start_machine(hosts: Hosts, machine: int, entry: Entry, peer_python: Path |
     hosts.start(machine, [*command, *script], **variables)
 
 
-@torch.no_grad()
-def _evaluate(directory: Path) -> Iterator[tuple[float, float]]:
-    """Yield the seconds since the first step and the held-out loss of each snapshot."""
-    model, (_, held_out) = race_train.make_model(0), race_train.load_blocks()
-    snapshots = sorted((float(path.stem), path) for path in directory.glob("*.snapshot"))
-    for at, path in snapshots:
-        torch.nn.utils.vector_to_parameters(torch.load(path), model.parameters())
-        losses = [model(input_ids=batch, labels=batch).loss for batch in held_out.split(8)]
-        yield round(at - snapshots[0][0], 2), round(float(torch.stack(losses).mean()), 4)
+def _run_alone(entry: Entry) -> Result:
+    """Train without padding, and count only the time of the padded batches, which is in that machine's favor."""
+    machine = race_train.Machine(entry.seed, entry.settings["learning_rate"])
+    race_train.train_alone(machine, entry.steps)
+    num_batches = entry.steps * len(MACHINES)
+    return Result(entry, machine.held_out_loss(), num_batches * BATCH_SECONDS, num_batches)
 
 
-def run(entry: Entry, link: Link | None, peer_python: Path | None) -> Result:
+def run(entry: Entry, peer_python: Path | None) -> Result:
     """Train with one system. Each machine is behind its own link, and so is the syncer or lighthouse."""
+    if entry.system == ALONE:
+        return _run_alone(entry)
+    link = LINK if entry.is_timed else None
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        reports = [directory / f"rates-{machine}.json" for machine in MACHINES]
+        reports = [directory / f"report-{machine}.json" for machine in MACHINES]
         with emulated_hosts([link] * 3, directory) as hosts:
             _start_server(hosts, entry, peer_python)
             for machine in MACHINES:
                 _start_machine(hosts, machine, entry, peer_python)
             hosts.wait_until(lambda: all(path.exists() for path in reports), "the end", _DEADLINE_SECONDS)
             num_bytes = sum(hosts.traffic(1))
-        rates = [rate for path in reports for rate in json.loads(path.read_text())]
-        return Result(entry, list(_evaluate(directory)), num_bytes, len(rates), statistics.mean(rates))
+        first, second = (json.loads(path.read_text()) for path in reports)
+        first["num_batches"] += second["num_batches"]
+        return Result(entry, **first, num_bytes=num_bytes)

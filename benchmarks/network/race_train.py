@@ -1,39 +1,41 @@
-"""Training script for race.py: the model and text of examples/pretrain_clm.py, with each system's loop.
+"""Training script for race.py: the model of examples/pretrain_clm.py, with each system's loop.
 
-DDP, PowerSGD, LocalSGD and hf-diloco share one Accelerate loop. torchft has no Accelerate integration.
+DDP and hf-diloco share one Accelerate loop. torchft has no Accelerate integration.
 """
 
 from __future__ import annotations
 
 import argparse
 import hashlib
+import importlib
 import itertools
 import json
 import socket
-import sysconfig
 import time
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import torch
+from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, get_linear_schedule_with_warmup
 
-BLOCK_SIZE, BATCH_SIZE, NUM_MACHINES = 128, 4, 2
-WARMUP_STEPS = SNAPSHOT_STEPS = 20
-_NUM_HELD_OUT = 64
+BLOCK_SIZE, BATCH_SIZE, NUM_MACHINES = 64, 4, 2
+WARMUP_STEPS = 20
+_NUM_HELD_OUT = 256
 _TEXT_BYTES = 2_000_000
 _NUM_TORCHFT_FRAGMENTS = 2
 
 
 def load_blocks() -> tuple[Tensor, Tensor]:
-    """Return training and held-out blocks of bytes from the standard library's source. They share no file."""
-    paths = Path(sysconfig.get_path("stdlib")).glob("*.py")
-    texts = [path.read_bytes() for path in sorted(paths, key=lambda path: hashlib.sha256(path.name.encode()).digest())]
+    """Return training and held-out blocks of bytes from the source of `torch.nn`. They share no file."""
+    files = [path.read_bytes() for path in Path(nn.__file__).parent.rglob("*.py")]
+    texts = sorted(files, key=lambda text: hashlib.sha256(text).digest())
     parts = b"".join(text for index, text in enumerate(texts) if index % 5)[:_TEXT_BYTES], b"".join(texts[::5])
     training, held_out = (torch.tensor(bytearray(part)).unfold(0, BLOCK_SIZE, BLOCK_SIZE) for part in parts)
     return training, held_out[:: len(held_out) // _NUM_HELD_OUT][:_NUM_HELD_OUT]
@@ -49,63 +51,63 @@ def make_model(seed: int) -> LlamaForCausalLM:
 
 
 class Machine:
-    """The model and data of one machine. Machine 0 writes the snapshots that race.py evaluates afterwards."""
+    """The model and data of one machine."""
 
-    def __init__(self, options: argparse.Namespace) -> None:
-        self.options = options
-        self.model = make_model(options.seed)
-        learning_rate = options.settings["learning_rate"]
+    def __init__(self, seed: int, learning_rate: float, batch_seconds: float = 0.0) -> None:
+        self.model = make_model(seed)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), learning_rate, weight_decay=0.0, fused=True)
-        blocks, _ = load_blocks()
+        blocks, self._held_out = load_blocks()
         self.blocks = blocks[torch.randperm(len(blocks))]
-        self.learning_rates: list[float] = []  # of each step so far
+        self.batch_times: list[float] = []
+        self._batch_seconds = batch_seconds
 
-    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
-        """Run the forward pass, after a snapshot if one is due."""
-        if len(self.learning_rates) % SNAPSHOT_STEPS == 0:
-            self.snapshot()
-        self.learning_rates.append(self.optimizer.param_groups[0]["lr"])
-        return model(input_ids=batch, labels=batch).loss
+    @contextmanager
+    def padded_batch(self) -> Iterator[None]:
+        """Prolong the forward and backward pass. Any communication in them overlaps with the padding."""
+        self.batch_times.append(time.monotonic())
+        yield
+        time.sleep(max(self.batch_times[-1] + self._batch_seconds - time.monotonic(), 0))
 
-    def snapshot(self) -> None:
-        if self.options.machine == 0:
-            torch.save(nn.utils.parameters_to_vector(self.model.parameters()), f"{time.time()}.snapshot")
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        return round(float(self.model.eval()(input_ids=self._held_out, labels=self._held_out).loss), 4)
 
 
-def train_with_accelerate(machine: Machine, settings: dict[str, Any]) -> None:
-    from accelerate import Accelerator, DDPCommunicationHookType, DistributedDataParallelKwargs
-    from accelerate.local_sgd import LocalSGD
+def train_alone(machine: Machine, num_steps: int) -> None:
+    """Train on the combined batch of all machines."""
+    scheduler = get_linear_schedule_with_warmup(machine.optimizer, WARMUP_STEPS, num_steps)
+    for batch in machine.blocks.split(NUM_MACHINES * BATCH_SIZE)[:num_steps]:
+        machine.model(input_ids=batch, labels=batch).loss.backward()
+        nn.utils.clip_grad_norm_(machine.model.parameters(), 1.0)
+        machine.optimizer.step()
+        scheduler.step()
+        machine.optimizer.zero_grad()
 
-    system, handlers = machine.options.system, []
-    if system == "PowerSGD":
-        state = {"matrix_approximation_rank": settings["rank"], "start_powerSGD_iter": 2}
-        hook = DDPCommunicationHookType.POWER_SGD
-        handlers = [DistributedDataParallelKwargs(comm_hook=hook, comm_state_option=state, bucket_cap_mb=100)]
-    accelerator = Accelerator(cpu=True, kwargs_handlers=handlers)
-    loader = DataLoader(machine.blocks[: machine.options.steps * NUM_MACHINES * BATCH_SIZE], BATCH_SIZE)
+
+def train_with_accelerate(machine: Machine, options: argparse.Namespace) -> None:
+    accelerator = Accelerator(cpu=True)
+    loader = DataLoader(machine.blocks[: options.steps * NUM_MACHINES * BATCH_SIZE], BATCH_SIZE)
     num_warmup_steps = WARMUP_STEPS * NUM_MACHINES  # a prepared scheduler counts the batches of all machines
     scheduler = get_linear_schedule_with_warmup(machine.optimizer, num_warmup_steps, len(loader))
     model, optimizer, scheduler, loader = accelerator.prepare(machine.model, machine.optimizer, scheduler, loader)
-    if system == "DDP bf16":
+    if options.system == "DDP":
         # PyTorch refuses a hook of this name without NCCL, although gloo can sum bf16 too.
         model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
-    with LocalSGD(accelerator, model, settings["interval"]) if system == "LocalSGD" else nullcontext() as local_sgd:
-        for batch in loader:
-            accelerator.backward(machine.loss(model, batch))
+    for batch in loader:
+        with machine.padded_batch():
+            accelerator.backward(model(input_ids=batch, labels=batch).loss)
             accelerator.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            scheduler.step()
-            optimizer.zero_grad()
-            if local_sgd:
-                local_sgd.step()
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
 
 
-def train_with_torchft(machine: Machine, settings: dict[str, Any]) -> None:
+def train_with_torchft(machine: Machine, options: argparse.Namespace) -> None:
     from torch.distributed import TCPStore
     from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
 
-    model, optimizer, options = machine.model, machine.optimizer, machine.options
+    model, optimizer, settings = machine.model, machine.optimizer, options.settings
     layers = model.model.layers
     parts = [nn.ModuleList([model.model.embed_tokens, *layers[:2]]), nn.ModuleList([*layers[2:], model.model.norm])]
     outer = [torch.optim.SGD(part.parameters(), 1.0, settings["momentum"], nesterov=True) for part in parts]
@@ -122,9 +124,7 @@ def train_with_torchft(machine: Machine, settings: dict[str, Any]) -> None:
         store_addr=socket.gethostname(), store_port=store.port,
         replica_id=f"replica_{options.machine}", init_sync=False,
     )  # fmt: skip
-    Path(f"ready-{options.machine}").touch()
-    while not Path(f"ready-{1 - options.machine}").exists():  # torchft would start with the first replica alone
-        time.sleep(0.01)
+    wait_for_other("manager", options.machine)  # torchft would start with the first replica alone
     steps_per_sync = settings["interval"] // _NUM_TORCHFT_FRAGMENTS
     batches = machine.blocks.split(BATCH_SIZE)[options.machine :: NUM_MACHINES]
     overlap = {"fragment_sync_delay": settings["delay"], "fragment_update_alpha": settings["alpha"]}
@@ -136,10 +136,18 @@ def train_with_torchft(machine: Machine, settings: dict[str, Any]) -> None:
                 break
             factor = min(step / WARMUP_STEPS, (options.steps - step) / max(options.steps - WARMUP_STEPS, 1))
             optimizer.param_groups[0]["lr"] = settings["learning_rate"] * max(factor, 0)
-            machine.loss(model, batches[manager.current_step() * steps_per_sync + offset]).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            batch = batches[manager.current_step() * steps_per_sync + offset]
+            with machine.padded_batch():
+                model(input_ids=batch, labels=batch).loss.backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
+
+
+def wait_for_other(stage: str, own_index: int) -> None:
+    Path(f"{stage}-{own_index}").touch()
+    while not Path(f"{stage}-{1 - own_index}").exists():
+        time.sleep(0.01)
 
 
 def main() -> None:
@@ -148,12 +156,23 @@ def main() -> None:
     parser.add_argument("settings", type=json.loads)
     for name in ("machine", "steps", "seed"):
         parser.add_argument(f"--{name}", type=int, required=True)
+    parser.add_argument("--batch-seconds", type=float, required=True)
     options = parser.parse_args()
-    machine = Machine(options)
-    (train_with_torchft if options.system == "torchft" else train_with_accelerate)(machine, options.settings)
-    machine.snapshot()
-    path = Path(f"rates-{options.machine}.partial")
-    path.write_text(json.dumps(machine.learning_rates))
+    machine = Machine(options.seed, options.settings["learning_rate"], options.batch_seconds)
+    if options.system == "torchft":
+        importlib.import_module("torchft")  # before the clock starts, like the other libraries
+    wait_for_other("loaded", options.machine)
+    began_at = time.monotonic()
+    (train_with_torchft if options.system == "torchft" else train_with_accelerate)(machine, options)
+    torch.save(machine.model.state_dict(), f"model-{options.machine}.pt")
+    report = {
+        "seconds": round(time.monotonic() - began_at, 2),
+        "start_seconds": round(machine.batch_times[0] - began_at, 2),
+        "num_batches": len(machine.batch_times),
+        "loss": machine.held_out_loss(),
+    }
+    path = Path(f"report-{options.machine}.partial")
+    path.write_text(json.dumps(report))
     path.rename(path.with_suffix(".json"))
 
 
