@@ -44,14 +44,16 @@ def _allowed_seconds(pair: Pair) -> dict[str, float]:
     job, extra, _, outcome = pair
     used = [one for one, merged in zip(job.with_machine(extra).machines, outcome.merged, strict=True) if merged]
     bounds = {}
-    if extra.incident:
-        bounds["the others had left the rest to it"] = _round_trip_seconds(job.machines)
     if outcome.merged[-1] and any(machine.incident for machine in job.machines):
         bounds["it took over from an absent learner"] = _round_trip_seconds([extra])
+    if extra.incident:
+        bounds["the others had left the rest to it"] = _round_trip_seconds(job.machines)
     bounds["the last uploads are timed to within a fragment"] = _round_trip_seconds(used) / job.num_fragments
     if extra.incident and extra.incident.kind != "quit":
         timeout = max(SyncerConfig.finish_wait_seconds, IDLE_STEPS * job.step_seconds)
         bounds["the end waits for a silent learner"] = timeout
+    if extra.incident and extra.incident.kind == "pause" and outcome.merged[-1] == outcome.trained[-1]:
+        bounds["the end waits for an evaluation"] = extra.incident.away_seconds
     return bounds
 
 

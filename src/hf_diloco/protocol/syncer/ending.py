@@ -193,12 +193,13 @@ class Ending:
         return max(deadlines)
 
     def _max_pause_seconds(self, member: Member) -> float:
-        """Return for how much longer a learner's unmerged steps are awaited. A few must not prolong a short run."""
+        """Return how much longer to wait for a learner that keeps reporting. A few steps are worth little time."""
         num_unmerged_tokens = (1 - member.settled_steps / member.steps) * member.tokens
-        if num_unmerged_tokens > LENGTH_TOLERANCE * sum(one.tokens for one in self._members.values()):
-            # The others would need this long to repeat them.
+        readers = [one for one in self._members.values() if one is member or self._workload.shares_data(member, one)]
+        if num_unmerged_tokens > LENGTH_TOLERANCE * sum(reader.tokens for reader in readers):
+            # The learner has saved the others this much time.
             rate = sum(one.tokens_per_second for one in self._members.present)
-            return max(num_unmerged_tokens / (rate or math.inf), _LONG_PAUSE_SECONDS)
+            return max(member.tokens / (rate or math.inf), _LONG_PAUSE_SECONDS)
         run_seconds = self._workload.last_step * self._members.pace_seconds
         return min(NEGLIGIBLE_SHARE * run_seconds - self._finish_wait_seconds(), _LONG_PAUSE_SECONDS)
 
