@@ -63,6 +63,8 @@ def _allowed_examples(pair: Pair) -> dict[str, float]:
         return {}
     uploading = [machine for machine in job.machines if machine.upload_seconds > extra.upload_seconds]
     num_omitted = sum(machine.examples_per_second * _round_trip_seconds([machine]) for machine in uploading)
+    absent = [machine for machine in job.machines if machine.incident]
+    num_omitted += sum(machine.examples_per_second * machine.incident.away_seconds for machine in absent)
     # The run ends when its fastest learner has taken the steps, so a faster one leaves the others less time.
     num_overtaken = sum(without.merged) * max(1 - job.with_machine(extra).num_examples / job.num_examples, 0)
     return {"a run by steps counts steps, not work": num_overtaken + num_omitted + outcome.interrupted[-1]}

@@ -220,8 +220,8 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
         place = "in spare memory, or else on disk" if needs.holds_copies_in_memory else "on disk"
         yield "each lagging learner", f"{_size(needs.held_copy)} more {place}"
         num_intervals = _DAY_SECONDS / site.step_seconds / needs.sync_every
-        yield "  on disk", f"up to {_size(num_intervals * needs.held_copy)} more writes per day"
-        yield "  for all of them", f"{_size(needs.lagging_memory)} more in the memory of {syncer}"
+        yield "  on disk", f"up to {_size(num_intervals * needs.held_copy)} more writes per day by {syncer}"
+        yield "  shared buffers", f"{_size(needs.lagging_memory)} more in the memory of {syncer}"
     yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s, with a base upload"
     yield "  from a bf16 checkpoint", f"after at least {_figures(needs.seconds_to_first_merge(site, is_bf16=True))} s"
     yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"
