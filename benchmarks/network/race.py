@@ -5,7 +5,8 @@
 Two machines pre-train a byte-level Llama on equal tokens. Each is a network namespace with one training thread, behind
 its own link of 100 Mbit/s. So is the third host, which runs the syncer or torchft's lighthouse. A round trip between
 any two hosts takes 50 ms. Batches are padded, so that all three hosts fit on two cores. Needs root, gcc, iproute2 and
-idle cores. VENV has torchft and this project's libraries. Runs that are in the results are not repeated.
+idle cores. VENV has this project's libraries, torchft 0.2.0, and OpenTelemetry 1.39, which it can still import. Runs
+that are in the results are not repeated.
 
 All systems use the learning rate that is best for one machine on seed 0. torchft also gets the best of several settings
 on that seed, while hf-diloco uses its defaults. DDP sends its gradients in bf16.
