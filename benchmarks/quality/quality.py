@@ -118,7 +118,6 @@ ABLATION = [
     _ablation("Undeclared adapter: DPO with LoRA at the low rate", Setup("lora_dpo", 8, declares_adapters=False), 10),
     _ablation("No momentum: 3,000 steps", Setup("tied", settings=_NO_MOMENTUM)),
     _ablation("Unchanged weight decay: 3,000 steps", Setup("tied", settings={"weight_decay_exponent": 0})),
-    _ablation("`--merge balanced`, the default of 0.6.0: 3,000 steps", Setup("tied", settings={"merge": "balanced"})),
     _ablation("`--merge rda`, without boost: 3,000 steps", Setup("tied", settings={"merge": "rda", "outer_boost": 0})),
     _ablation("No frequent early merges: Muon", Setup("bpe_muon", 8, {"sync_every": 24})),
 ]
@@ -190,7 +189,7 @@ def ablation_table(results: Results) -> str:
         without, theirs = row.runs(results)
         default = replace(row, setup=replace(row.baseline, data_parallel=False))
         complete = with_seeds_of(default.runs(results)[0], without)
-        if complete and complete[0].is_outdated == without[0].is_outdated:
+        if complete:
             outcomes = {"Default": _outcome(row, complete, theirs), "Changed": _outcome(row, without, theirs)}
             lines.append({"Change and workload": row.label, **outcomes, "Interval": interval_cell(without)})
     return markdown(lines)

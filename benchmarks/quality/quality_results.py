@@ -71,13 +71,13 @@ class Results:
 
 
 def _is_superseded(run: Result, setup: Setup) -> bool:
-    """Return whether a new run of ``setup`` would have another base model or other limits than a recorded one.
+    """Return whether a new run of ``setup`` would have another base model than a recorded one.
 
     The runs of the search are kept, because they only choose the learning rate.
     """
     if run.setup != setup.name or run.seed == SEARCH_SEED:
         return False
-    return run.is_outdated or run.base_digest != base_digest(TASKS[setup.task])
+    return run.base_digest != base_digest(TASKS[setup.task])
 
 
 def _line(run: Result) -> str:
@@ -92,8 +92,6 @@ def with_seeds_of(runs: list[Result], others: list[Result]) -> list[Result]:
 
 def interval_cell(runs: list[Result]) -> str:
     """Format the mean number of steps between two merges of a fragment."""
-    if any(run.is_outdated for run in runs):
-        return "(0.7.0)"
     return f"{statistics.mean(run.mean_interval for run in runs):.1f}"
 
 

@@ -107,11 +107,6 @@ class Result:
     mean_interval: float | None = None  # steps between two merges of a fragment
     copy_share: float | None = None  # of the time, for which the busiest learner copies to or from its accelerator
 
-    @property
-    def is_outdated(self) -> bool:
-        """Whether release 0.7.0 measured this run of hf-diloco, without the limits of a real size."""
-        return self.learners_per_merge is not None and self.mean_interval is None
-
 
 def use_one_thread() -> None:
     """Set up this process for many merges of small fragments, which gain from the kernels but not from threads."""
