@@ -134,12 +134,6 @@ def test_race_benchmark_runs(tmp_path):
         assert min(seconds, megabytes) > 0
 
 
-def test_worth_benchmark_runs(tmp_path):
-    output = run_benchmark("worth.py --links 10,10 --task size_10k", tmp_path)
-    (loss,) = figures(output, r"10, 10 \| 1 \| #")
-    assert 0 < loss < math.log(4096)
-
-
 def test_whole_job_benchmark_runs(tmp_path):
     output = run_benchmark("whole_job.py new cloud --steps 60 --upload-steps 20", tmp_path, may_miss_target=True)
     assert 0 < figures(output, "The speedup is #,")[0] < 2

@@ -6,9 +6,12 @@ from collections import Counter
 import pytest
 from data_world import World, sharded
 
+from hf_diloco.protocol.messages import Alive
+
 pytestmark = pytest.mark.fast
 
 STEP_SECONDS = 1.0
+ALIVE_SECONDS = 100.0
 MAX_HELD_STEPS = 17  # twice the lead, and the step in progress
 
 
@@ -40,6 +43,13 @@ def random_run(seed):
     def start(learner_id, step_seconds, pauses):
         world.start(learner_id, step_seconds)
         world.learners[learner_id].pauses = pauses
+        world.after(ALIVE_SECONDS, report_alive, world.learners[learner_id])
+
+    def report_alive(learner):
+        """Without these reports, the syncer takes a long evaluation for a hang, and gives the data to others."""
+        if learner.is_alive:
+            learner.send(Alive())
+            world.after(ALIVE_SECONDS, report_alive, learner)
 
     evaluation = {rng.randrange(20, 40): 700} if rng.random() < 0.3 else {}
     for learner_id in range(num_learners):

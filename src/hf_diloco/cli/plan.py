@@ -19,7 +19,7 @@ from hf_diloco.errors import ConfigError
 if TYPE_CHECKING:
     from hf_diloco.simulate.plan import Needs, Site
 
-_LONG_SYNC_EVERY = 160  # about the longest interval that a run chooses in benchmarks/network/worth.py
+_LONG_SYNC_EVERY = 160  # about the longest interval that a run chooses in benchmarks/quality/speedup.py
 _COMPARABLE_GOODPUT = 0.95
 _DAY_SECONDS = 24 * 3600
 _EXAMPLE_NUM_STEPS = 10_000

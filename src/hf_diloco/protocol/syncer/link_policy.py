@@ -1,7 +1,7 @@
 """Chooses wire formats and merge intervals for a set of links. Runs, `plan` and `doctor` all use :func:`plan_links`.
 
-Precision is cheap to give up and freshness is not (benchmarks/network/worth.py). So the interval grows only when the
-smallest format does not fit, and a finer format is used only if it leaves the link idle for most of the interval.
+Precision is cheap to give up and freshness is not. So the interval grows only when the smallest format does not fit,
+and a finer format is used only if it leaves the link idle for most of the interval.
 
 The fastest links set the interval, as long as their learners do about half of the work. A learner with a slower upload
 takes part in fewer merges, and one with a slower download lags (see downloads.py). Neither changes the formats or the
