@@ -160,7 +160,7 @@ class _FinishedRun:
             expect(merged >= budget - tolerance - missing, f"budget: {merged} of {budget} tokens, {missing:g} lost")
         if "total_tokens" not in run.options:
             # A recipe counts the steps of the checkpoint from which the run began.
-            budget *= 1 - latest_run(run.directory).facts.workload.first_step / run.job.num_steps
+            merged += budget * latest_run(run.directory).facts.workload.first_step / run.job.num_steps
         if merged < 0.95 * budget and "Trained on" in self._summary:
             expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
 
@@ -346,7 +346,7 @@ class _FinishedRun:
         in_model = reduce(
             and_, (Counter(one for mark in marks for one in steps[mark].examples) for marks in self._marks)
         )
-        most_times = num_epochs or 2 + max(step.epoch for step in steps)
+        most_times = num_epochs or 2 + max((step.epoch for step in steps), default=0)
         if self._world.scenario.data == "mixture":  # each source has epochs of its own
             most_times = len(steps)
         at_most = sum(min(times, most_times) for times in in_model.values())
