@@ -60,6 +60,8 @@ def _has_lost_nothing(world: World) -> bool:
 
 def _check_positions_by_work(world: World) -> None:
     """Check that no step is far behind the schedule of an earlier one, and that the schedule is used up at the end."""
+    if not world.steps:  # the only learner left before its first one
+        return
     tolerance = lag_steps(world) * len(world.main.learners) / len(world.steps)
     reached = 0.0
     num_trained, num_examples = 0, sum(len(step.examples) for step in world.steps)
