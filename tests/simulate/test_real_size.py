@@ -103,6 +103,15 @@ def test_slow_learner_keeps_the_usual_interval_of_a_large_model_if_its_memory_al
     assert rounds.traffic.is_awaited(rounds.members[1]) == is_awaited
 
 
+def test_lone_learner_pins_no_more_memory_when_its_steps_get_longer():
+    run, _ = new_run([1], RealSize(8 * 10**9))
+    run.run(until=25)
+    run.set_speed(0, Speed(step_seconds=5, bytes_per_second=10e9 / 8))
+    for until in range(26, 50):
+        run.run(until=until)
+        assert run.processes[0].progress.num_free_copies(has_lag=False) <= 2
+
+
 @pytest.mark.parametrize("slowdown", [4, 10])
 def test_slow_learner_neither_delays_the_merges_nor_loses_its_work(slowdown):
     run, events = new_run([1, slowdown], num_steps=36)

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import NO_ROUND, Ask, Send, SendProbes, UpdateRefused
-from hf_diloco.protocol.syncer.copy_pace import slowdown_of
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.link_policy import MAX_STRETCH, accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import Activity
@@ -46,7 +45,7 @@ class Requests:
             wire_format="" if plan.wire_format == self._config.wire_format else plan.wire_format,
             interval_steps=math.ceil(interval) if interval > self._config.sync_every else 0,
             asked_at=now,
-            slowdown=slowdown_of(member, self._traffic.step_seconds),
+            slowdown=self._traffic.slowdown(member),
         )
 
     def keep_if_in_transit(self, member: Member, fragment_index: int) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.link_meter import NOISE_SECONDS
 from hf_diloco.protocol.messages import Message, Probe, Stamped
-from hf_diloco.protocol.syncer.copy_pace import CopyPace
+from hf_diloco.protocol.syncer.copy_pace import CopyPace, slowdown_of
 from hf_diloco.protocol.syncer.link_policy import (
     LinkPlan,
     LinkSteps,
@@ -143,6 +143,11 @@ class Traffic:
         """Return how long a learner's next update will occupy its link."""
         seconds = self.model_seconds(member.upload_meter.seconds_per_byte)
         return seconds and seconds * relative_size(self.upload_plan(member).wire_format) / self._config.num_fragments
+
+    def slowdown(self, member: Member) -> float:
+        """Return ``Ask.slowdown``. The fastest learner has none, although the plan follows its step time only later."""
+        has_faster = any(other.step_seconds < member.step_seconds for other in self._members.pace_candidates)
+        return slowdown_of(member, self.step_seconds) if has_faster else 1.0
 
     def is_awaited(self, member: Member) -> bool:
         """Return whether a learner is asked when a round opens, as opposed to ahead of time."""
