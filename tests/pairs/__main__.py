@@ -9,10 +9,15 @@ import sys
 import time
 import traceback
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 
-def parse_seeds(text: str) -> range:
+def parse_seeds(text: str) -> Sequence[int]:
+    from pairs import pins
+
+    if text == "pinned":
+        return pins.SEEDS
     first, _, stop = text.partition(":")
     return range(int(first), int(stop or int(first) + 1))
 
@@ -20,16 +25,25 @@ def parse_seeds(text: str) -> range:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python tests/pairs", description=__doc__)
     parser.add_argument(
-        "seeds", nargs="+", type=parse_seeds, metavar="SEED|FIRST:STOP", help="a seed, or a range without its end"
+        "seeds",
+        nargs="+",
+        type=parse_seeds,
+        metavar="SEED|FIRST:STOP",
+        help="a seed, a range without its end, or `pinned`",
     )
     parser.add_argument("-v", "--logs", action="store_true", help="print the merges and warnings of both runs")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only one line for each problem")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the length of the jobs (200 to 600 steps)")
-    return parser.parse_args()
+    parser.add_argument("--update", action="store_true", help="store the results of pinned seeds as their new pins")
+    args = parser.parse_args()
+    if args.update and args.scale != 1:
+        parser.error("the pins are for jobs of the usual length, so --update cannot be combined with --scale")
+    return args
 
 
 def run_seed(seed: int, args: argparse.Namespace) -> dict[str, str | None]:
     """Run one pair, print what the options ask for, and return its problems with the exceptions that cover them."""
+    from pairs import pins
     from pairs.checks import problems_of, run_pair
     from pairs.exceptions import exception_for
     from pairs.jobs import draw_pair
@@ -41,6 +55,12 @@ def run_seed(seed: int, args: argparse.Namespace) -> dict[str, str | None]:
         traceback.print_exc()
         return {f"error: {error!r}": None}
     problems = problems_of(pair)
+    if seed in pins.SEEDS and args.scale == 1:
+        stored, found = pins.load(), pins.Pin.of(pair)
+        if args.update:
+            pins.store(stored | {seed: found})
+        else:
+            problems += pins.drifts(stored[seed], found)
     if args.logs:
         print("Without the extra learner:", *pair.without.log, "With it:", *pair.with_extra.log, sep="\n")
     if args.logs or (problems and not args.quiet):
