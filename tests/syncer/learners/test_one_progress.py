@@ -97,6 +97,14 @@ def test_schedule_by_epochs_follows_the_data_of_all_learners():
     assert run.run_spec.config.total_steps == 200, "the estimate does not overwrite the setting"
 
 
+def test_slow_learner_follows_the_epochs_after_a_pause_of_less_than_two_of_its_steps():
+    (fast, slow), run = start(1.0, 8.0, data=DataSpec("data", "random", 80, 1, num_epochs=1))
+    run.at(30, lambda: run.pause(1, 7))
+    run.run(until=40.5)
+    assert len(slow.steps) == 5
+    assert slow.steps[-1] == pytest.approx(fast.steps[-1], abs=3)
+
+
 def train_two_sites(*step_seconds):
     models, run = start(*step_seconds, data=DataSpec("data", "random", 40, 1, num_epochs=1), expected_learners=2)
     site = run.processes[1]

@@ -94,7 +94,8 @@ class Schedules:
             return False
         step_seconds = member.step_seconds
         learner = self._learners.get(member.learner_id)
-        if learner is not None and learner.held.num_datasets > 1:  # it extrapolates only one step of a faster learner
+        # In a run by epochs, a learner extrapolates at most one step of a faster one.
+        if learner is not None and learner.held.num_datasets:
             step_seconds = min(step_seconds, self._members.pace_seconds)
         return now > member.progressed_at + max(_PAUSE_SECONDS, _PAUSE_STEPS * step_seconds)
 
