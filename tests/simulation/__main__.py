@@ -55,6 +55,8 @@ def run_seed(seed: int | str, args: argparse.Namespace) -> tuple[list[str], set[
         print(outcome.schedule(with_logs=args.logs))
     for problem in outcome.problems:
         print(f"seed {seed} FAILED ({faults}) {problem.splitlines()[0] if args.quiet else problem}")
+    for limit in outcome.limits:
+        print(f"seed {seed} meets a documented limit: {limit}")
     if outcome.problems and not args.quiet:
         print(f"To repeat it: python tests/simulation {seed} --logs\n")
     elif not args.quiet:

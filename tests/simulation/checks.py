@@ -14,6 +14,7 @@ from hf_diloco.algorithm.codec import decode
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.monitoring.formatting import count
+from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import latest_run
@@ -153,16 +154,32 @@ class _FinishedRun:
         run, merged = self._run, self._status.tokens.merged
         budget = run.budget
         if applies(Check.BUDGET, not self._continues_lost_run and not self._was_ended_by_its_users()):
-            tolerance = lag_steps(self._world) * len(run.learners) * BATCH_SIZE
+            scenario = self._world.scenario
+            step_tokens = len(run.learners) * BATCH_SIZE
+            # The learners round to the nearest step, and complete the one during which they hear of the end.
+            num_late_steps = 1.5 + 2 * scenario.links.latency_seconds / scenario.step_seconds
             unheard = sum(len(step.examples) for step in self._world.steps if step.is_cut_off)
-            missing = self._tokens_missing(set(range(run.first_mark, len(self._world.steps))))
-            expect(merged <= budget + tolerance + unheard, f"budget: {merged} of {budget} tokens, {unheard} cut off")
-            expect(merged >= budget - tolerance - missing, f"budget: {merged} of {budget} tokens, {missing:g} lost")
+            most = budget + num_late_steps * step_tokens + unheard
+            expect(merged <= most, f"budget: exceeded with {merged} of {budget} tokens, {unheard} cut off")
+            missing = self._tokens_missing(self._marks_too_late_to_repeat())
+            least = budget - max(step_tokens / 2, NEGLIGIBLE_SHARE * budget) - missing
+            expect(merged >= least, f"budget: missed with {merged} of {budget} tokens, {missing:g} lost")
         if "total_tokens" not in run.options:
             # A recipe counts the steps of the checkpoint from which the run began.
             merged += budget * latest_run(run.directory).facts.workload.first_step / run.job.num_steps
         if merged < 0.95 * budget and "Trained on" in self._summary:
             expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
+
+    def _marks_too_late_to_repeat(self) -> set[int]:
+        """Return the steps that the run may have lost after it had stopped its learners."""
+        steps, run = self._world.steps, self._run
+        marks = range(run.first_mark, len(steps))
+        if run.has_had(*_MAY_LOSE_MERGES) or run is not self._world.main:
+            return set(marks)
+        processes = {mark: scheduler.processes[steps[mark].pid] for mark in marks}
+        own = [mark for mark in marks if processes[mark].name.startswith(f"{run.name}/")]
+        stopped_at = max((steps[mark].began_at for mark in own), default=0.0)
+        return {mark for mark in own if processes[mark].ended_at >= stopped_at}
 
     def _was_ended_by_its_users(self) -> bool:
         """Return whether the user has stopped every learner that the run knew, and the summary admits the early end.
@@ -271,6 +288,7 @@ class _FinishedRun:
                 if applies(Check.LOSS_HAS_CAUSE, has_taken_part and row.state == "left"):
                     num_missing -= self._tokens_missing(self._touched_marks(service.process))
                     # If the run ends before a learner that was set aside discards its steps, the syncer records why.
+                    # `cause_checks` compares the recorded causes with the simulated links.
                     num_explained = max(row.tokens_overwritten, row.tokens_lost_by_reason.get("slow_link", 0))
                     expect(num_missing <= num_explained + 1, f"losses: {num_missing:g} without a cause: {row}")
 

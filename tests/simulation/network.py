@@ -6,6 +6,7 @@ The two ends of a broken connection notice it at different times, as they do whe
 from __future__ import annotations
 
 import queue
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -40,6 +41,9 @@ class Network:
         self.listeners: dict[int, Listener] = {}  # by port
         self._cut_until: dict[str, float] = {}  # by process name
         self.slowdowns: dict[str, tuple[float, float]] = {}  # of the upload and download, by process name
+        # These record what each dialing process has met, by its name.
+        self.num_connections: Counter[str] = Counter()
+        self.slowest_seconds_per_byte: dict[str, float] = defaultdict(float)
 
     def partition(self, name: str, seconds: float) -> None:
         """Cut a process off without telling either end."""
@@ -71,6 +75,7 @@ class _Connection:
         self._slowness = scheduler.rng.uniform(0.25, 1.0)
         self._message_at = dict.fromkeys(self.ends, 0.0)  # last arrival without a payload, by sender
         self.drained_at = dict.fromkeys(self.ends, 0.0)  # last arrival of any kind
+        network.num_connections[dialer.process.name] += 1
 
     def send(self, sender: _End, message: Message, payload: Tensor | None) -> None:
         quality = network.quality
@@ -84,11 +89,16 @@ class _Connection:
         else:
             seconds = self._slowness * payload.numel() / quality.bytes_per_second
             seconds *= network.slowdowns.get(self.ends[0].process.name, (1, 1))[sender is self.ends[1]]
+            self._record_speed(seconds / max(payload.numel(), 1))
             arrives_at = max(arrives_at, self.drained_at[sender]) + seconds
             copy = payload.clone()
             event = LentReceived(self.learner_id, message, copy, [lambda: copy.fill_(_POISON)])
         self.drained_at[sender] = max(arrives_at, self.drained_at[sender])
         scheduler.call_at(arrives_at, self._deliver, self.ends[sender is self.ends[0]], event)
+
+    def _record_speed(self, seconds_per_byte: float) -> None:
+        name = self.ends[0].process.name
+        network.slowest_seconds_per_byte[name] = max(network.slowest_seconds_per_byte[name], seconds_per_byte)
 
     def _deliver(self, receiver: _End, event: Received) -> None:
         if not self.is_severed:

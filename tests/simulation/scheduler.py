@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import random
 import traceback
 from collections.abc import Callable
@@ -25,6 +26,7 @@ class Process:
     name: str
     pid: int
     is_alive: bool = True
+    ended_at: float = math.inf
     was_signalled: bool = False
     frozen_until: float = 0.0
     disturbed_until: float = 0.0  # when the last fault or pause that kept it from merges ended
@@ -42,6 +44,7 @@ class Process:
         """End all threads where they are. This does not return if one of them calls it."""
         if self.is_alive:
             self.is_alive = False
+            self.ended_at = scheduler.now
             for release in self.at_exit:
                 release()
         if current_process() is self:
@@ -67,6 +70,8 @@ class Scheduler:
         self.rng = random.Random(f"{seed} schedule")
         self.log: list[tuple[float, bool, str]] = []  # the time, whether it is a detail, and the text
         self.problems: list[str] = []
+        # These violations are no problems, because the manual states them.
+        self.limits: list[str] = []
         self.applied: set[str] = set()  # see `applicability`
         self.processes: dict[int, Process] = {}
         self._timers: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []

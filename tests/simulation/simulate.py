@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 
 from simulation import endings, seams
+from simulation.cause_checks import check_causes
 from simulation.checks import check_run
 from simulation.faults import draw_faults
 from simulation.mirror_checks import check_mirror
@@ -32,6 +33,7 @@ class Outcome(NamedTuple):
     scenario: Scenario
     faults: list[str]
     problems: list[str]
+    limits: list[str]
     log: list[tuple[float, bool, str]]
     applied: set[str]  # the checks
 
@@ -60,7 +62,7 @@ def simulate(seed: int | str, directory: Path) -> Outcome:
     Thread(partial(_operate, world, seed), process=operator).start()
     with contextlib.redirect_stdout(io.StringIO()):
         scheduler.run(operator)
-    return Outcome(scenario, world.main.faults, scheduler.problems, scheduler.log, scheduler.applied)
+    return Outcome(scenario, world.main.faults, scheduler.problems, scheduler.limits, scheduler.log, scheduler.applied)
 
 
 def _operate(world: World, seed: int | str) -> None:
@@ -80,6 +82,7 @@ def _operate_with_faults(world: World) -> None:
             check_run(world, run)
             if run.directory.model.exists():
                 check_result(run, ending_began_at(run))
+        check_causes(world.main)
         check_schedule(world)
         if world.scenario.has_mirror and not scheduler.problems:
             check_mirror(world)

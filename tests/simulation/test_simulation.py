@@ -8,11 +8,16 @@ from pathlib import Path
 import pytest
 
 
-def simulate(*seeds: str) -> list[tuple[str, str]]:
-    """Check that the seeds pass, and return each with the checksum of its schedule."""
+def output_of(*seeds: str) -> str:
+    """Check that the seeds pass, and return what the simulation prints."""
     result = subprocess.run([sys.executable, Path(__file__).parent, *seeds], capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
-    return re.findall(r"^seed (\S+) passed: schedule (\w+)", result.stdout, re.MULTILINE)
+    return result.stdout
+
+
+def simulate(*seeds: str) -> list[tuple[str, str]]:
+    """Check that the seeds pass, and return each with the checksum of its schedule."""
+    return re.findall(r"^seed (\S+) passed: schedule (\w+)", output_of(*seeds), re.MULTILINE)
 
 
 @pytest.mark.distributed
@@ -36,4 +41,13 @@ def test_many_runs_survive_random_faults_and_every_check_applies():
 
 @pytest.mark.long
 def test_no_ending_harms_the_model():
-    assert len(simulate("endings")) == 21
+    output = output_of("endings")
+    assert "0 of 21 seeds failed" in output
+    assert "documented limit" not in output
+
+
+@pytest.mark.long
+@pytest.mark.extended
+def test_model_that_returns_with_fewer_steps_does_not_raise_the_final_loss():
+    if "a model with fewer steps was averaged in" in output_of("30323", "30943"):
+        pytest.xfail("docs/algorithm.md: a model that returns with fewer steps can still raise the final loss slightly")
