@@ -35,6 +35,7 @@ FORMATS = {
     "b0a7560": 4,
     "ec4ff43": 5,
     "d3ee530": 6,
+    "9e787fb": 7,
 }
 MERGE_RULES = {
     "b697e99": "rda-per-tensor",
@@ -45,12 +46,19 @@ MERGE_RULES = {
     "b0a7560": "auto",
     "ec4ff43": "balanced",
     "d3ee530": "rms",
+    "9e787fb": "rms",
 }
 
 
 def backed_up_files(run):
     """Return the files that an upgrade must back up. It leaves those that a rollback discarded where they are."""
     return {path: content for path, content in contents(run.path).items() if path.parts[0] != run.gone_back.name}
+
+
+def resume_case(release, kind):
+    """Leave an older release's plain run to the extended suite if its sharded run covers the same records."""
+    is_covered = kind == "interrupted" and (release, "interrupted-sharded") in RUNS and release != RELEASES[-1]
+    return pytest.param(release, kind, marks=[pytest.mark.extended] if is_covered else [])
 
 
 @pytest.mark.fast
@@ -94,7 +102,7 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
 
 @pytest.mark.distributed
 @pytest.mark.long
-@pytest.mark.parametrize(("release", "kind"), [run for run in RUNS if run[1] != "finished"])
+@pytest.mark.parametrize(("release", "kind"), [resume_case(*run) for run in RUNS if run[1] != "finished"])
 def test_interrupted_run_resumes(tmp_path, release, kind):
     run = RunDirectory(unpack(release, kind, tmp_path), create=False)
     original = backed_up_files(run)
@@ -119,8 +127,9 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     assert (after.state, after.outer_step) == ("finished", after.total_steps)
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners if row.loss)
-    if kind == "stream-interrupted":
-        assert after.total_steps == NUM_STREAM_STEPS
+    if kind.startswith("stream"):
+        if kind == "stream-interrupted":
+            assert after.total_steps == NUM_STREAM_STEPS
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
     elif release in BY_EPOCHS:
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
