@@ -1,9 +1,9 @@
 """Pre-train a Llama model on a streamed corpus of Parquet or JSONL files.
 
-This is an ordinary Trainer script. It does not import hf-diloco, because the launcher adds the callback:
+This is an ordinary Trainer script. The launcher adds the callback, and a restarted learner resumes its optimizer:
 
     python examples/make_corpus.py corpus
-    hf-diloco launch --num-learners 2 examples/pretrain_stream.py --dataset_name corpus
+    hf-diloco launch --num-learners 2 --recipe-learners 1 examples/pretrain_stream.py --dataset_name corpus
 
 The defaults suit a CPU. Every option of `TrainingArguments` is accepted.
 """
@@ -24,6 +24,8 @@ from transformers import (
     default_data_collator,
     set_seed,
 )
+
+from hf_diloco import last_checkpoint
 
 
 @dataclass
@@ -101,7 +103,8 @@ def main() -> None:
         processing_class=tokenizer,
         data_collator=default_data_collator,
     )
-    trainer.train()
+    trainer.train(resume_from_checkpoint=last_checkpoint(trainer.args.output_dir))
+    trainer.save_state()  # marks training as finished, so that the next run does not resume from this directory
     metrics = trainer.evaluate()  # in a run, this evaluates the global model
     metrics["perplexity"] = math.exp(min(metrics["eval_loss"], 50))
     trainer.log_metrics("eval", metrics)

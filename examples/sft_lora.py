@@ -5,7 +5,7 @@ and exported to ``RUN_DIR/model``. Requires ``pip install trl peft``.
 
     RECIPE="--model_name_or_path HuggingFaceTB/SmolLM2-135M-Instruct --dataset_name trl-lib/Capybara --use_peft"
     python examples/sft_lora.py $RECIPE --output_dir out
-    hf-diloco launch --num-learners 2 examples/sft_lora.py $RECIPE --output_dir out
+    hf-diloco launch --num-learners 2 --recipe-learners 1 examples/sft_lora.py $RECIPE --output_dir out
 """
 
 from __future__ import annotations

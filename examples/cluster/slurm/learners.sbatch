@@ -49,7 +49,8 @@ code=0
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 bash -c 'run_node "$@"' bash "$@" || code=$?
 echo "Learner $HF_DILOCO_LEARNER_ID exited with code $code"
 # Always requeue after a requested stop (75). After a failure, requeue unless the job has restarted 20 times.
-if [ "$code" -eq 75 ] || { [ "$code" -ne 0 ] && [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; }; then
+# Exit code 78 marks an error that a restart cannot fix.
+if [ "$code" -eq 75 ] || { [ "$code" -ne 0 ] && [ "$code" -ne 78 ] && [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; }; then
     scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}"
 fi
 exit "$code"
