@@ -28,7 +28,18 @@ def test_plan_does_not_need_model_weights(hf_diloco, model):
     code, out, error = hf_diloco("plan", model, "--learners", 3)
     assert (code, error) == (0, "")
     assert "146,240 trained parameters, 3 learners" in out
-    assert "hf-diloco launch --num-learners 3 train.py" in out
+    assert "hf-diloco launch --num-learners 3 --recipe-learners 1 train.py" in out
+
+
+@pytest.mark.parametrize(("words", "expected"), [(("--recipe-learners", 2), ["2", "2"]), (("--total-steps", 60), [])])
+def test_plan_suggests_no_recipe_that_would_change_the_given_length(hf_diloco, words, expected):
+    assert re.findall(r"--recipe-learners (\d+)", hf_diloco("plan", "1M", *words)[1]) == expected
+
+
+@pytest.mark.parametrize(("num_ranks", "is_one_node"), [(8, True), (9, False)])
+def test_plan_suggests_join_only_for_a_learner_on_one_node(hf_diloco, num_ranks, is_one_node):
+    out = hf_diloco("plan", "1M", "--nproc-per-learner", num_ranks)[1]
+    assert ("hf-diloco join" in out, "your own launcher" in out) == (is_one_node, not is_one_node)
 
 
 def test_plan_counts_only_adapter_parameters(hf_diloco, model):
@@ -41,7 +52,7 @@ def test_plan_recommends_settings_for_low_bandwidth(hf_diloco):
     code, out, _ = hf_diloco("plan", "7B", "--learners", 4, "--line-mbit", 1000, "--spot", "--min-quorum", 2, *CORES)
     assert code == 0
     assert "7,000,000,000 trained parameters" in out
-    assert "--expected-learners 4 --syncer-shards 4 --min-quorum 2\n" in out
+    assert "--expected-learners 4 --recipe-learners 1 --syncer-shards 4 --min-quorum 2\n" in out
     commands = [shlex.split(line)[1:] for line in out.splitlines() if line.startswith("  hf-diloco ")]
     assert [name for name, *_ in commands] == ["syncer", "join", "shard", "launch"]
     for name, *words in commands:
@@ -53,7 +64,7 @@ def test_plan_accepts_different_rates_up_and_down(hf_diloco):
     site = "--learners", 4, "--step-seconds", 3, "--upload-mbps", 20, "--download-mbps", 100
     out = hf_diloco("plan", "1B", *site, "--syncer-bandwidth-mbps", 1000, *CORES)[1]
     assert "every 47 steps in int2 up and int4 down" in out
-    assert "--run-dir runs/a --expected-learners 4\n" in out
+    assert "--run-dir runs/a --expected-learners 4 --recipe-learners 1\n" in out
 
 
 def test_plan_says_whether_a_second_machine_pays(hf_diloco):
@@ -110,7 +121,7 @@ def test_recommended_command_includes_the_preset(hf_diloco, monkeypatch, changes
     monkeypatch.setitem(PRESETS, "low-bandwidth", preset)
     out = hf_diloco("plan", "1M", "--preset", "low-bandwidth", "--bandwidth-mbps", 50)[1]
     assert expected in out
-    assert "launch --num-learners 2 --preset low-bandwidth train.py" in out
+    assert "launch --num-learners 2 --recipe-learners 1 --preset low-bandwidth train.py" in out
 
 
 @pytest.mark.parametrize(

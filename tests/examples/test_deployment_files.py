@@ -75,6 +75,7 @@ def commands_in(path: Path) -> list[list[str]]:
     """Return the `hf-diloco` and `accelerate launch` commands found in a file."""
     text = path.read_text(encoding="utf-8")
     if path.suffix == ".yaml":
+        text = re.sub(r'\$\{(\w+):\+(\S+)"\$\1"\}', r"\g<2>2", text)  # an option that is passed if its variable is set
         found = [words for document in yaml.safe_load_all(text) for words in words_of_yaml(document)]
         found += words_of_lines("\n".join(re.findall(r"^# +(.*)", text, re.MULTILINE)))
     elif path.suffix == ".md":

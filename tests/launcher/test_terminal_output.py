@@ -99,11 +99,12 @@ def test_healthy_day_prints_at_most_500_lines_of_120_columns(output_of, eval_eve
     assert output.count("set --eval-every") == (eval_every is None)
     assert not [text for text in (" -,", "of -", "late", "restart", "failed", "Stopping") if text in output]
     unknown = "Evaluation loss of the saved model: unknown, because no learner evaluated it (2.0000 at step 86,400)"
-    assert lines[-6 if eval_every else -5 :] == [
+    assert lines[-7 if eval_every else -6 :] == [
         "The run has finished after 1 day, 0:01:00: global step 86,400 of 86,400",
         "Trained on 691,200,000,000 tokens in 86,400,000 examples; last training loss 2.0000",
         *([unknown] if eval_every else []),
         "Merged work by learner: 6% (0), 6% (1), 6% (2), 6% (3), 6% (4), 6% (5), 6% (6), 6% (7), 50% (8 more)",
+        "Time of the machines: unknown, because no learner's speed was measured",
         "86,400 merges, mean participants 7.90",
         "model: run/model",
     ]

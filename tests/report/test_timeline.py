@@ -141,4 +141,5 @@ def test_learning_rates_are_drawn_if_the_tape_has_them():
         for participant in line.get("participants", ()):
             participant["learning_rate"] = 0.25 * (1 + participant["learner_id"])
     figure = details(Timeline().read(tape))[1]
-    assert {curve.name: list(curve.y) for curve in figure.data} == {"lowest": [0.25], "highest": [0.5]}
+    # So short a run has a bin for each of its five merges. The first bin ends before the first merge.
+    assert {curve.name: list(curve.y[1:]) for curve in figure.data} == {"lowest": [0.25] * 4, "highest": [0.5] * 4}

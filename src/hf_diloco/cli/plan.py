@@ -23,6 +23,8 @@ _LONG_SYNC_EVERY = 160  # about the longest interval that a run chooses in bench
 _COMPARABLE_GOODPUT = 0.95
 _DAY_SECONDS = 24 * 3600
 _EXAMPLE_NUM_STEPS = 10_000
+_BLANK_ROW = ("", "")
+_MAX_RANKS_PER_NODE = 8
 _MAX_JOB_STEPS = 10**12
 _MAX_ROUND_TRIP_MS = 10_000
 _MEASURE_FROM_VALUES_PER_SECOND = 1e8  # below this rate, any core is nearly idle
@@ -136,7 +138,7 @@ def plan(
     job_steps = job_steps or (config.recipe_learners or num_learners) * (config.total_steps or 0)
     num_steps = math.ceil(job_steps / num_learners) or _EXAMPLE_NUM_STEPS
     times = _time_rows(needs, site, job_steps) if job_steps else ()
-    for row in (*times, *_rows(needs, site, goodputs, num_steps)):
+    for row in (*times, *_goodput_rows(goodputs), _BLANK_ROW, *_rows(needs, site, num_steps)):
         table.add_row(*row)
     typer.echo(
         f"Estimates for {needs.layout.num_parameters:,} trained parameters, {num_learners} learners, "
@@ -170,7 +172,12 @@ def _time_rows(needs: Needs, site: Site, job_steps: int) -> Iterator[tuple[str, 
         yield "    if the others join late", compared(seconds)
 
 
-def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: int) -> Iterator[tuple[str, str]]:
+def _goodput_rows(goodputs: tuple[float, float]) -> Iterator[tuple[str, str]]:
+    yield "goodput", f"{goodputs[0]:.1%}, simulated with these links and published failure rates"
+    yield "  elastic data-parallel", f"{goodputs[1]:.1%}, as it waits for the links at every step"
+
+
+def _rows(needs: Needs, site: Site, num_steps: int) -> Iterator[tuple[str, str]]:
     is_sharded = needs.config.syncer_shards > 1
     syncer = "a syncer shard" if is_sharded else "the syncer"
     mbit = needs.mbit(site.step_seconds)
@@ -189,9 +196,9 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
         traffic = f"up to {_size(total)} down and {_size(total * needs.uploads / needs.merges)} up per learner"
     yield f"traffic of {num_steps:,} steps", traffic
     yield "  merge interval", f"{_figures(needs.mean_interval(site, num_steps))} steps on average"
-    yield "joining", f"up to {_size(needs.late_join)} for a late or restarted learner"
-    yield "  download time", f"about {_figures(needs.join_seconds(site))} s at this bandwidth"
+    yield "joining late", f"up to {_size(needs.late_join)}, in about {_figures(needs.join_seconds(site))} s"
     if cpu := site.syncer_cpu:
+        yield _BLANK_ROW
         source = "measured here" if cpu.num_cores is None else "estimated"
         yield (
             f"CPU of {syncer}",
@@ -199,7 +206,7 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
         )
         rates = (_figures(rate(site)) for rate in (needs.merges_per_second, needs.max_merges_per_second))
         yield "  merges per second", "{} needed, {} possible".format(*rates)
-        yield "CPU of a learner", f"{_learner_load(needs, site):.0%} busy in the background of rank 0"
+    yield _BLANK_ROW
     yield "memory of a learner", f"about {_size(needs.learner_memory)} of extra host memory on rank 0"
     if needs.paused_learner_memory > needs.learner_memory:
         yield "  while paused", f"up to {_size(needs.paused_learner_memory)}, as during an evaluation"
@@ -213,9 +220,9 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
     others = f", and {_size(needs.required_disk(1))} on each other shard" if is_sharded else ""
     yield "  free space to start", _size(needs.required_disk(0)) + others
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)
-    yield "  steady write rate", f"{_size(journal)}/s journal, up to {_size(checkpoints)}/s checkpoints"
     yield "  writes per day", f"up to {_size(_DAY_SECONDS * (journal + checkpoints))} in steady state"
     yield "  event tape", f"{_size(needs.tape(site, num_steps))} more after {num_steps:,} steps"
+    yield _BLANK_ROW
     if needs.held_copy:
         place = "in spare memory, or else on disk" if needs.holds_copies_in_memory else "on disk"
         yield "each lagging learner", f"{_size(needs.held_copy)} more {place}"
@@ -224,8 +231,6 @@ def _rows(needs: Needs, site: Site, goodputs: tuple[float, float], num_steps: in
         yield "  shared buffers", f"{_size(needs.lagging_memory)} more in the memory of {syncer}"
     yield "first merge", f"after at least {_figures(needs.seconds_to_first_merge(site))} s, with a base upload"
     yield "  from a bf16 checkpoint", f"after at least {_figures(needs.seconds_to_first_merge(site, is_bf16=True))} s"
-    yield "goodput", f"{goodputs[0]:.1%}, simulated with published failure rates"
-    yield "  elastic data-parallel", f"{goodputs[1]:.1%}"
 
 
 def _learner_load(needs: Needs, site: Site) -> float:
@@ -248,6 +253,10 @@ def _size(size_bytes: float) -> str:
 def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
     ranks = as_flags({"nproc_per_learner": num_ranks} if num_ranks > 1 else {})
     settings = {**needs.chosen_settings, **given}
+    # The estimates take --total-steps without a recipe for the steps of each learner, which a recipe would change.
+    suggests_recipe = not needs.config.recipe_learners and not needs.config.total_steps
+    if suggests_recipe:
+        settings = {"recipe_learners": 1, **settings}
     syncer = as_flags({"expected_learners": needs.num_learners, **settings})
     fragments = "1 fragment," if needs.layout.num_fragments == 1 else f"{needs.layout.num_fragments} fragments, each"
     formats = needs.upload_format
@@ -259,13 +268,25 @@ def _recommendation(needs: Needs, given: dict[str, Any], num_ranks: int) -> str:
         _command("syncer", "--listen", "0.0.0.0:29600", "--run-dir", "runs/a", *syncer),
         _command("join", "HOST:29600", "--token-file", "token", *ranks, "train.py"),
     ]
+    spans_nodes = num_ranks > _MAX_RANKS_PER_NODE
+    if spans_nodes:
+        lines[-1] = (
+            f"A learner of {num_ranks} processes usually spans several nodes. Add DiLoCoCallback to the script, and "
+            'start it with your own launcher, as in "Other schedulers" of docs/launch.md.'
+        )
     if needs.config.syncer_shards > 1:
         lines += [
             f"Start each other shard on a host of its own, with an --index from 1 to {needs.config.syncer_shards - 1}:",
             _command("shard", "HOST:29600", "--index", "1", "--shard-dir", "runs/a-shard", "--token-file", "token"),
         ]
-    launch = _command("launch", "--num-learners", str(needs.num_learners), *ranks, *as_flags(settings), "train.py")
-    return "\n".join([*lines, "Or start everything with one command:", launch])
+    if not spans_nodes:
+        launch = _command("launch", "--num-learners", str(needs.num_learners), *ranks, *as_flags(settings), "train.py")
+        lines += ["Or start everything with one command:", launch]
+    if suggests_recipe:
+        lines.append(
+            "--recipe-learners 1 assumes that the script's batch, rate and length were chosen for one learner."
+        )
+    return "\n".join(lines)
 
 
 def _command(*words: str) -> str:

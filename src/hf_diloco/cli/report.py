@@ -42,7 +42,7 @@ def report(
     if not timeline.merges:
         raise DiLoCoError(f"The run in {run_dir} has no merges yet. Try again after training has started.")
     if (status := directory.load_status()).merges:
-        timeline.use_totals_of(status)
+        timeline.use_totals_of(status, run_dir)
     target = out or directory.path / "report.html"
     try:
         target.write_text(page(timeline, run_dir.resolve().name), encoding="utf-8")

@@ -14,6 +14,8 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
+from hf_diloco.syncer.status.machine_time import machine_time_line
+from hf_diloco.syncer.status.shortfall import shortfall_lines
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
 
@@ -63,7 +65,7 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     if status.training_loss is not None:
         trained += f"; last training loss {loss(status.training_loss)}"
     lines += filter(None, [trained, saved_loss_line(status), tokens_line(status), *time_lines(status)])
-    lines += payoff_lines(status)
+    lines += [*payoff_lines(status), machine_time_line(status)]
     return [*lines, f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"]
 
 
@@ -92,31 +94,33 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]
     if left and not result.local_saves:
         lines.append(f"{_learners(left)} left early. A model that the script saved there holds local parameters.")
+    if causes := _shortfall_causes(status, interrupted):
+        run_dir = shorter(result.model_dir.parent) if result.model_dir else Path("RUN_DIR")
+        lines += [*causes, *shortfall_lines(status, run_dir)]
+    return lines
+
+
+def _shortfall_causes(status: Status, interrupted: Sequence[int]) -> list[str]:
+    """Say why a finished run has trained less than was planned, if it has."""
     # The last step of a run by tokens is an estimate, which does not know of the work that is lost at the end.
     if status.total_tokens and status.tokens.merged < (1 - LENGTH_TOLERANCE) * status.total_tokens:
-        lines.append(
+        return [
             f"Training ended before the last step, with {count(status.tokens.merged)} of {count(status.total_tokens)} "
             "tokens merged: work was lost, the data ran out or a learner stopped early. See the logs."
-        )
-        return lines
+        ]
     if status.recipe_steps and status.progress is not None and status.progress < 1 - LENGTH_TOLERANCE:
-        lines.append(
+        return [
             f"Training ended before the last step, with {status.progress:.0%} of the recipe's steps merged: work was "
             "lost, the data ran out or a learner stopped early. See the logs."
-        )
-        return lines
+        ]
+    lines = []
     has_ended_early = status.outer_step < (status.total_steps or 0)
     if has_ended_early:
         lines.append("Training ended before the last step: the data ran out or a learner stopped early. See the logs.")
     if interrupted and not has_ended_early and not (status.total_tokens or status.recipe_steps):
-        lines.append(
-            f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned. To make up "
-            "for them, extend it."
-        )
+        lines.append(f"{_learners(interrupted)} missed steps, so the run trained on fewer tokens than planned.")
     elif _has_lost_planned_tokens(status):
-        lines.append(
-            "Progress was lost, so the run trained on fewer tokens than planned. To make up for it, extend it."
-        )
+        lines.append("Progress was lost, so the run trained on fewer tokens than planned.")
     return lines
 
 

@@ -19,6 +19,8 @@ Numbers = NDArray[np.float64]
 
 _MAX_BINS = 600
 _MERGES_PER_BIN = 4
+# A short run is not smoothed: it gets a bin for each merge, up to this number.
+_MIN_BINS = 60
 _ORANGE, _TEAL, _GREY = "#f97316", "#14b8a6", "#94a3b8"  # all colors are legible on light and dark backgrounds
 _STATES = {
     "training": ("missed merges", "rgba(20, 184, 166, 0.35)"),  # `_draw_merging` darkens it by participation
@@ -41,7 +43,8 @@ class _TimeAxis:
         length = max(timeline.end, 1e-3)
         self._unit_seconds, self.unit = next((size, name) for least, size, name in _UNITS if length >= least)
         self.range = [0.0, length / self._unit_seconds]
-        num_bins = min(max(len(timeline.merges) // _MERGES_PER_BIN, 1), _MAX_BINS)
+        num_merges = max(len(timeline.merges), 1)
+        num_bins = min(max(num_merges // _MERGES_PER_BIN, _MIN_BINS), num_merges, _MAX_BINS)
         self.edges = np.linspace(0, length, num_bins + 1)
         self.centers = self.place((self.edges[1:] + self.edges[:-1]) / 2)
         self.x = {"x0": self.centers[0], "dx": self.range[1] / num_bins}  # the centers in Plotly's compact form
@@ -83,7 +86,7 @@ def overview(timeline: Timeline) -> Figure:
     loss = _draw_loss(figure, timeline, time, updates, ids)
     _draw_faults(figure, timeline, time, rows, loss, min(row_pixels, 9))
     participants = time.mean(_merges(timeline, "at"), _merges(timeline, "num_participants"))
-    participants = np.nan_to_num(_bridged(participants, timeline, time))
+    participants = np.nan_to_num(_bridged(participants, timeline.spans, time))
     _line(figure, time, participants, "learners merged", _TEAL, row=3, fill="tozeroy")
     for begin, end in time.place(np.reshape(timeline.outages, (-1, 2))):
         for row in (1, 2, 3):
@@ -161,9 +164,17 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
     _add_legend_entry(figure, "each learner", mode="lines", line={"color": _GREY, "width": 1})
     for learner_id in ids:
         own = updates[updates[:, 1] == learner_id]
-        _line(figure, time, time.mean(own[:, 0], own[:, 2]), f"learner {learner_id}", color, width=1)
-    mean = _bridged(time.mean(updates[:, 0], updates[:, 2]), timeline, time)
+        own_spans = [span for span in timeline.spans if span.learner_id == learner_id]
+        own_loss = _bridged(time.mean(own[:, 0], own[:, 2]), own_spans, time)
+        _line(figure, time, own_loss, f"learner {learner_id}", color, width=1)
+    mean = _bridged(time.mean(updates[:, 0], updates[:, 2]), timeline.spans, time)
     _line(figure, time, mean, "mean of the learners", _ORANGE, width=3, showlegend=True, legend="legend2")
+    if timeline.training_loss is not None:
+        # The curve averages over its bins, so the single steps that the page's tile shows are marked separately.
+        figure.add_scatter(
+            x=time.range[1:], y=[timeline.training_loss], name="last training loss", mode="markers",
+            marker={"symbol": "diamond", "size": 8}, cliponaxis=False, legend="legend2", row=1, col=1,
+        )  # fmt: skip
     if timeline.evaluations:
         at, losses = np.transpose(timeline.evaluations)
         figure.add_scatter(
@@ -180,12 +191,12 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
     return mean
 
 
-def _bridged(values: Numbers, timeline: Timeline, time: _TimeAxis) -> Numbers:
+def _bridged(values: Numbers, spans: Iterable[StateSpan], time: _TimeAxis) -> Numbers:
     """Interpolate the bins without a merge, but only while some learner is training."""
     if not (known := np.isfinite(values)).any():
         return values
     bridged = np.interp(time.centers, time.centers[known], values[known], left=np.nan, right=np.nan)
-    return np.where(known | _is_training(timeline.spans, time), bridged, np.nan)
+    return np.where(known | _is_training(spans, time), bridged, np.nan)
 
 
 def _is_training(spans: Iterable[StateSpan], time: _TimeAxis) -> NDArray[np.bool_]:
@@ -248,9 +259,11 @@ def details(timeline: Timeline) -> list[Figure]:
         _line(tokens, time, values, name, color, width=0, stackgroup="all", showlegend=True)
     tokens.update_traces(x0=0)
     interval = _small_figure("Steps between merges of a fragment (effective H)", time)
-    _line(interval, time, time.mean(at, _merges(timeline, "sync_every")), "H", _TEAL)
+    _line(interval, time, _bridged(time.mean(at, _merges(timeline, "sync_every")), timeline.spans, time), "H", _TEAL)
     staleness = _small_figure("Staleness: steps until a learner applies a merge", time)
-    _line(staleness, time, time.mean(at, _merges(timeline, "staleness")), "steps", _TEAL)
+    _line(
+        staleness, time, _bridged(time.mean(at, _merges(timeline, "staleness")), timeline.spans, time), "steps", _TEAL
+    )
     network = _small_figure("Syncer bandwidth (bytes/s)", time)
     for name, color in (("received", _TEAL), ("sent", _ORANGE)):
         num_bytes = np.interp(time.edges, at, _merges(timeline, f"bytes_{name}"), left=0)
@@ -265,7 +278,7 @@ def _learning_rate(timeline: Timeline, time: _TimeAxis) -> list[Figure]:
         return []
     figure = _small_figure("Learning rate", time)
     for rates, name, color in ((lowest, "lowest", _ORANGE), (highest, "highest", _TEAL)):
-        values = _bridged(time.mean(_merges(timeline, "at"), rates), timeline, time)
+        values = _bridged(time.mean(_merges(timeline, "at"), rates), timeline.spans, time)
         _line(figure, time, values, name, color, showlegend=True)
     figure.update_yaxes(tickformat=".1e")
     return [figure]

@@ -21,16 +21,16 @@ from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
 def page(timeline: Timeline, title: str) -> str:
     """Render the HTML report. The run must have at least one merge."""
     tokens = timeline.tokens
-    trained = tokens.merged + tokens.lost  # as in the warning of the status
     learner_ids = {span.learner_id for span in timeline.spans}
     injected = [one for one in timeline.incidents if one.what is IncidentKind.INJECTED]  # some go undetected
     faults = len(injected) or sum(one.times for one in timeline.incidents if one.is_fault)
+    goodput = "unknown" if timeline.goodput is None else f"{100 * timeline.goodput:.0f} %"
     numbers = {
+        "of the machines' time merged (goodput)": goodput,
         **_losses(timeline),
         "merges": f"{timeline.num_merges:,}",
         "longest time without a merge": seconds(timeline.longest_gap_seconds),
         "tokens merged": short(tokens.merged),
-        "of trained tokens merged": f"{100 * tokens.merged / trained:.1f} %" if trained else "–",
         "tokens lost": short(tokens.lost),
         **({"tokens undone by rollbacks": short(tokens.undone)} if tokens.undone else {}),
         **({"tokens planned (estimate)": short(timeline.tokens_planned)} if timeline.tokens_planned else {}),

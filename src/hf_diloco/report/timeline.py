@@ -9,6 +9,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_diloco._deprecated import renamed
@@ -19,6 +20,8 @@ from hf_diloco.storage import events
 from hf_diloco.storage.status_file import BetterModel, Status, Tokens
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
+from hf_diloco.syncer.status.machine_time import machine_time, machine_time_line
+from hf_diloco.syncer.status.shortfall import is_short, shortfall_lines
 
 MAX_SAMPLES = 4096  # merges that a timeline keeps, which is several for each point of a chart
 
@@ -112,7 +115,8 @@ class _Learner:
     incident: Incident | None = None  # not resolved yet
     # The incidents to which further discarded tokens of its process are added.
     discarding: dict[DiscardReason, Incident] = field(default_factory=dict)
-    reset: Incident | None = None  # whose discarded tokens it has yet to report
+    # A reset is recorded before the learner reports the tokens that it cost, which are then added to this incident.
+    reset: Incident | None = None
 
 
 @renamed(spells="spans")
@@ -157,6 +161,7 @@ class Timeline:
     run_seconds: float | None = None  # until the model was written, from the status
     warnings: list[str] = field(default_factory=list)  # about the model, from the status
     payoff: list[str] = field(default_factory=list)  # likewise
+    goodput: float | None = None
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> Timeline:
         """Populate the timeline from tape events, given in chronological order."""
@@ -196,7 +201,7 @@ class Timeline:
         self.incidents.sort(key=lambda one: one.at)
         return self
 
-    def use_totals_of(self, status: Status) -> None:
+    def use_totals_of(self, status: Status, run_dir: Path = Path("RUN_DIR")) -> None:
         """Show the syncer's own totals, which also cover what the tape lacks, such as its deleted parts."""
         self.bytes_received, self.bytes_sent = status.bytes_received, status.bytes_sent
         self.num_merges = status.merges
@@ -210,7 +215,11 @@ class Timeline:
         self.syncer_seconds = status.seconds
         self.run_seconds = status.run_seconds
         self.warnings = [*left_out_lines(status), *quality_warnings(status)]
-        self.payoff = payoff_lines(status)
+        if is_short(status):
+            self.warnings += shortfall_lines(status, run_dir)
+        self.payoff = [machine_time_line(status), *payoff_lines(status)]
+        time = machine_time(status)
+        self.goodput = time.merged if time else None
         self._list_other_losses(status)
 
     def _list_other_losses(self, status: Status) -> None:

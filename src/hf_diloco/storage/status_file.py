@@ -146,6 +146,7 @@ class Status(Struct, kw_only=True):
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
     overlap: Overlap | None = None  # measured on a sample of the trained examples
     learners: list[LearnerStatus] = field(default_factory=list)
+    peak_learners: Annotated[int, _help("Largest number of learners that were connected at once.")] = 0
     departed_learners: Annotated[int, _help("Learners that left long ago and are no longer listed.")] = 0
     departed_tokens_trained: Annotated[int, _help("Tokens that those learners trained on.")] = 0
     departed_tokens_merged: Annotated[int, _help("Tokens of those learners that were merged.")] = 0

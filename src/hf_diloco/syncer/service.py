@@ -113,7 +113,9 @@ class Syncer:
         self._final_status = previous_status if awaits_extension else None
         # A syncer that keeps dying and being restarted must not look like progress.
         self._earlier_merge_at = self._start - (previous_status.seconds_since_merge or 0.0)
-        self._run_clock = RunClock(None if saved is None else previous_status.run_seconds)
+        self._run_clock = RunClock(None)
+        if saved is not None:
+            self._run_clock = RunClock(previous_status.run_seconds, previous_status.peak_learners)
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`

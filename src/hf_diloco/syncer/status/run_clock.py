@@ -1,8 +1,8 @@
-"""Measures how long a run has taken, over all of its launches."""
+"""Measures how long a run has taken and on how many machines, over all of its launches."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from hf_diloco.storage.status_file import LearnerStatus
 
@@ -12,9 +12,11 @@ class RunClock:
 
     Args:
         earlier_seconds: The time in the last status of the previous syncer.
+        peak_learners: The largest number of learners that were connected at once, according to that status.
     """
 
-    def __init__(self, earlier_seconds: float | None) -> None:
+    def __init__(self, earlier_seconds: float | None, peak_learners: int = 0) -> None:
+        self.peak_learners = peak_learners
         self._seconds = earlier_seconds or 0.0
         self._read_at: float | None = None  # while it runs
         self._has_stopped = False
@@ -29,7 +31,7 @@ class RunClock:
         self.read(now, ())
         self._read_at, self._has_stopped = None, True
 
-    def read(self, now: float, learners: Iterable[LearnerStatus]) -> float | None:
+    def read(self, now: float, learners: Sequence[LearnerStatus]) -> float | None:
         """Return the run's time in seconds, or ``None`` if it has not begun.
 
         It is at least the time that any learner has trained. That covers the outages of the syncer, and a run that has
@@ -39,4 +41,5 @@ class RunClock:
             trained_seconds = max((row.training_seconds or 0.0 for row in learners), default=0.0)
             self._seconds = max(self._seconds + now - self._read_at, trained_seconds)
             self._read_at = now
+            self.peak_learners = max(self.peak_learners, sum(row.is_connected for row in learners))
         return round(self._seconds, 3) or None

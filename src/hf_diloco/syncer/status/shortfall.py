@@ -1,0 +1,45 @@
+"""Says how much less a finished run has trained than was planned, and how to make up for it."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from pathlib import Path
+
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
+from hf_diloco.storage.status_file import Status
+
+
+def is_short(status: Status) -> bool:
+    """Return whether a finished run has merged clearly less than was planned."""
+    return status.state == "finished" and _merged_share(status) < 1 - LENGTH_TOLERANCE
+
+
+def shortfall_lines(status: Status, run_dir: Path) -> list[str]:
+    """Give the missing share of a finished run and the command that trains it, or nothing if that is unknown."""
+    share = _merged_share(status)
+    if share >= 1:
+        return []
+    # Only a longer run can be extended. One that counts merged work then trains everything that is missing.
+    if status.total_tokens:
+        option = f"--total-tokens {status.total_tokens + 1}"
+    elif status.recipe_steps:
+        option = f"--total-steps {status.recipe_steps + 1}"
+    elif status.total_steps:
+        num_missing_steps = math.ceil(round((1 - share) * status.total_steps, 6))
+        option = f"--total-steps {max(status.outer_step + num_missing_steps, status.total_steps + 1)}"
+    else:
+        return []
+    return [
+        f"{1 - share:.1%} of the planned training is missing. To make up for it, start all learners again after "
+        f"`hf-diloco syncer --run-dir {shlex.quote(str(run_dir))} --extend {option}` with your other options, or "
+        f"repeat `hf-diloco launch` with `--resume {option}`."
+    ]
+
+
+def _merged_share(status: Status) -> float:
+    if planned := status.total_tokens or status.tokens_planned:
+        return status.tokens.merged / planned
+    if status.recipe_steps and status.progress is not None:
+        return status.progress
+    return 1.0

@@ -1,0 +1,79 @@
+"""Tests what the summary and the report say about the machines' time and about missing training."""
+
+from pathlib import Path
+
+import pytest
+
+from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
+from hf_diloco.report.timeline import Timeline
+from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.status.machine_time import machine_time, machine_time_line
+from hf_diloco.syncer.status.run_clock import RunClock
+from hf_diloco.syncer.status.shortfall import is_short, shortfall_lines
+
+pytestmark = pytest.mark.fast
+
+FINISHED = RunResult(finished=True, failed_learners={}, model_dir=Path("my run/model"), resumable=False)
+
+
+def learner(merged_seconds, lost_seconds=0, speed=10, state="left"):
+    """Return a learner that has started for 10 s, and then trained."""
+    seconds = merged_seconds + lost_seconds
+    return LearnerStatus(
+        state=state,
+        tokens_trained=speed * seconds,
+        tokens_merged=speed * merged_seconds,
+        tokens_lost=speed * lost_seconds,
+        mean_tokens_per_second=speed,
+        starting_seconds=10,
+        training_seconds=seconds,
+    )
+
+
+def status_of(*learners, **fields):
+    return Status(state="finished", merges=9, run_seconds=100, peak_learners=2, learners=list(learners), **fields)
+
+
+def test_summary_and_report_show_a_machine_that_died_halfway():
+    status = status_of(learner(90), learner(36, lost_seconds=4), outer_step=90, total_steps=90, tokens_planned=1800)
+    timeline = Timeline()
+    timeline.use_totals_of(status, Path("my run"))
+    line = "Time of 2 machines: 63% merged, 2% lost, 25% absent, 10% starting or waiting"
+    assert line in progress_lines(FINISHED, status, 0)
+    assert (timeline.payoff[0], timeline.goodput) == (line, pytest.approx(0.63))
+    (remedy,) = timeline.warnings
+    assert remedy.startswith("30.0% of the planned training is missing.")
+    assert "`hf-diloco syncer --run-dir 'my run' --extend --total-steps 117`" in remedy
+    assert remedy in caveats(FINISHED, status, [1])
+
+
+def test_slow_machine_and_replacement_waste_only_their_start():
+    time = machine_time(status_of(learner(90, speed=1), learner(40), learner(40)))
+    assert (time.merged, time.absent, time.waiting) == pytest.approx((0.85, 0, 0.15))
+
+
+def test_time_is_unknown_without_a_measured_speed():
+    assert "unknown" in machine_time_line(status_of(LearnerStatus(tokens_trained=5, tokens_merged=5)))
+
+
+def test_peak_counts_connected_learners_and_survives_a_restart():
+    rows = [learner(1, state=state) for state in ("training", "joining", "absent", "left")]
+    for earlier, expected in ((0, 2), (3, 3)):
+        clock = RunClock(None, earlier)
+        clock.start(0)
+        clock.read(1, rows)
+        assert clock.peak_learners == expected
+
+
+@pytest.mark.parametrize(("merged_seconds", "expected"), [(94, True), (96, False)])
+def test_report_warns_of_a_shortfall_above_five_percent(merged_seconds, expected):
+    assert is_short(status_of(learner(merged_seconds), total_tokens=1000)) is expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "option"),
+    [({"total_tokens": 1000}, "--total-tokens 1001"), ({"recipe_steps": 80, "progress": 0.5}, "--total-steps 81")],
+)
+def test_run_that_counts_merged_work_only_has_to_be_reopened(fields, option):
+    (line,) = shortfall_lines(status_of(learner(50), **fields), Path("run"))
+    assert f"--extend {option}`" in line
