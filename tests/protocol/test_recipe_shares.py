@@ -1,7 +1,8 @@
 """Tests for the division of a recipe's batch, by itself and in virtual runs."""
 
 import math
-from itertools import pairwise
+from functools import partial
+from itertools import accumulate, pairwise
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_batch, scaling_for
 from hf_diloco.learner.scheduler_steps import step_by_epochs
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.protocol.schedule import Schedule, StepSpec
+from hf_diloco.protocol.schedule import BatchCounter, Schedule, StepSpec
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
@@ -22,15 +23,19 @@ pytestmark = pytest.mark.fast
     [
         ([1], 8, [8], 1),
         ([3, 1], 8, [6, 2], 1),
-        ([1.1, 1, 1, 0.9], 4, [1, 1, 1, 1], 1),
-        ([1, 1, 1], 4, [2, 2, 2], 1.5),
+        ([1.09, 1, 1, 0.91], 4, [1, 1, 1, 1], 1),
+        ([1.09, 0.91], 4, [2, 2], 1),
+        ([1.11, 0.89], 4, [2.22, 1.78], 1),
+        ([1, 1], 3, [1.5, 1.5], 1),
+        ([1] * 7, 8, [8 / 7] * 7, 1),
+        ([1] * 3, 16, [16 / 3] * 3, 1),
         ([1] * 8, 2, [1] * 8, 4),
         ([1, 0.001], 1, [1, 1], 1),
     ],
 )
 def test_batch_is_divided_by_speed(speeds, num_parts, counts, growth):
     contributors = [Contributor(speed, 2, num_parts) for speed in speeds]
-    assert divide_batch(2 * num_parts, contributors) == counts
+    assert divide_batch(2 * num_parts, contributors) == pytest.approx(counts)
     assert batch_growth(2 * num_parts, contributors, counts) == pytest.approx(growth, abs=0.01)
 
 
@@ -38,8 +43,17 @@ def test_learner_with_smaller_device_batch_takes_more_batches():
     assert divide_batch(16, [Contributor(1, 4, 4), Contributor(1, 1, 16)]) == [2, 8]
 
 
-def test_scaling_is_capped_only_above():
-    assert [scaling_for(growth) for growth in (0.25, 1, 4, 100)] == [(0.5, 0.25), (1, 1), (2, 4), (2, 4)]
+@pytest.mark.parametrize("num_batches", [3, 8, 49])
+@pytest.mark.parametrize("mean", [1, 8 / 7, 1.5, 2.9, 3])
+def test_steps_never_deviate_from_their_share_by_more_than_half_a_batch(num_batches, mean):
+    counter, schedule = BatchCounter(), Schedule(batch_share=mean / num_batches)
+    counts = [counter.take(schedule, num_batches) for _ in range(100)]
+    assert set(counts) == {math.floor(mean), schedule.largest_part(num_batches)}
+    assert all(abs(total - step * mean) < 0.501 for step, total in enumerate(accumulate(counts), 1))
+
+
+def test_scaling_is_capped_and_never_raises_the_momentum():
+    assert [scaling_for(growth) for growth in (0.25, 1, 4, 100)] == [(0.5, 0.5, 1), (1, 1, 1), (2, 2, 4), (2, 2, 4)]
 
 
 @pytest.mark.parametrize(("recipe_learners", "num_read"), [(1, 400), (2, 800)])
@@ -107,6 +121,30 @@ def test_unequal_learners_share_the_steps_of_the_recipe(num_parts, scale):
     assert shares == ([{0.75}, {0.25}] if num_parts == 8 else [{1}, {1}])
 
 
+@pytest.mark.parametrize(("step_seconds", "num_parts"), [([1] * 3, 4), ([60] * 7, 8), ([1, 1.6], 4)])
+def test_step_of_a_learner_is_a_step_of_the_recipe_despite_a_remainder(step_seconds, num_parts):
+    run, models = start(step_seconds, num_parts)
+    run.run()
+    assert run.syncer.ledger.tokens_merged == pytest.approx(100 * 8 * 3, rel=0.02)
+    for model in models:
+        assert model.scheduler_steps[80] - model.scheduler_steps[20] == pytest.approx(60, abs=3)
+    assert {model.schedules[-1].batch_growth for model in models} == {1}
+    assert run.participants[len(models)] >= run.participants.total() - 3
+
+
+def test_learners_that_return_together_begin_with_their_shares():
+    run, models = start([4] * 4, 4)
+    for learner_id in range(4):
+        run.at(30, partial(run.preempt, learner_id, 10, 100 + learner_id / 5))
+    run.run(until=100)
+    run.participants.clear()
+    for model in models:
+        model.schedules.clear()
+    run.run(until=160)
+    assert [model.schedules[0].batch_share for model in models] == [0.25] * 4
+    assert run.participants.keys() == {4}
+
+
 def visited_run(num_parts):
     run, models = start([1] * 4, num_parts, total_steps=260, start_seconds=[0, 20, 20, 20])
     for learner_id in 1, 2, 3:
@@ -121,7 +159,9 @@ def test_shares_follow_joins_and_departures():
 
 
 def test_rate_follows_joins_and_departures_smoothly():
-    factors = [schedule.rate_factor for schedule in visited_run(1)]
+    schedules = visited_run(1)
+    assert {schedule.momentum_power for schedule in schedules} == {1, 2, 3, 4}
+    factors = [schedule.rate_factor for schedule in schedules]
     assert (factors[0], factors[55], factors[-1]) == pytest.approx((1, 2, 1), rel=0.01)
     assert max(abs(math.log(after / before)) for before, after in pairwise(factors)) < 0.11
 

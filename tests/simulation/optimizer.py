@@ -25,8 +25,14 @@ class Rates(NamedTuple):
 
     @property
     def growth_factor(self) -> float:
-        """The factor that the growth of a recipe's batch should give the rate and the weight decay."""
+        """The factor that the growth of a recipe's batch should give the rate."""
         return min(self.batch_growth, MAX_SCALED_GROWTH) ** 0.5
+
+    @property
+    def decay_factor(self) -> float:
+        """The factor that it should give the weight decay, which follows the nearest whole G or 1/G."""
+        growth = min(self.batch_growth, MAX_SCALED_GROWTH)
+        return round(growth) ** 0.5 if growth >= 1 else round(1 / growth) ** -0.5
 
 
 def shape(position: float) -> float:

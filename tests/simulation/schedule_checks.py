@@ -39,7 +39,7 @@ def _unscaled_peak(world: World, step: Step) -> float | None:
 
 
 def _check_decay(world: World, step: Step, peak: float) -> None:
-    weight_decay = step.rates.weight_decay / step.rates.growth_factor
+    weight_decay = step.rates.weight_decay / step.rates.decay_factor
     num_learners = round((peak / weight_decay) ** 2, 6)  # each script's decay equals its peak rate
     fixed = world.scenario.settings.get("expected_learners")
     allowed = [fixed] if fixed else range(1, len(world.main.learners) + 1)

@@ -34,7 +34,7 @@ from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 from simulation.network import network
 from simulation.optimizer import AdamW, Rates, shape
 from simulation.problem import descend, loss_of
@@ -170,12 +170,13 @@ class Script:
         if member.feed is None:
             return SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0)
         batch = member.next_batch()
-        for _ in range(member.learner.schedule.part_of(self.scenario.accumulation) - 1):
+        for _ in range(self._batch_counter.take(member.learner.schedule, self.scenario.accumulation) - 1):
             if batch and not member.feed.is_at_break:
                 batch = batch._replace(inputs=batch.inputs + member.next_batch().inputs)
         return batch
 
     def _on_joined(self, member: membership.Membership, saved_marks: list[int]) -> None:
+        self._batch_counter = BatchCounter()
         self.resumed_marks.update(saved_marks)
         self.marks = list(saved_marks) if member.learner._exchange.progress.continued else []
         if self.marks:

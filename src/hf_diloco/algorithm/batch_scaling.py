@@ -1,7 +1,9 @@
 """Keeps the batch of a recipe when more or fewer learners train it, and adapts the optimizer where that fails.
 
-The learners first divide the recipe's gradient accumulation in proportion to their speed. What remains is the *growth*
-G, the combined batch over the recipe's. With a learner's examples per second r, its batch b and the recipe's batch B:
+The learners first divide the recipe's gradient accumulation in proportion to their speed. A learner whose share is 1.5
+batches alternates between one and two, but none takes less than one or more than its script. What remains is the
+*growth* G, the combined batch over the recipe's. With a learner's examples per second r, its mean batch b and the
+recipe's batch B:
 
     G = Σ r / (B · n)        n = Σ r · (r / b) / Σ r
 
@@ -11,7 +13,8 @@ to cover the recipe's distance in 1/G of the steps, on gradients that are √G t
     rate ← rate · √G        weight decay ← weight decay · √G        β₁ ← β₁^G
 
 The decay and the momentum thus span the same examples as in the recipe. Adam's β₂ stays as it is, because its bias
-correction assumes a constant value, so that a change during a run would make the steps jump.
+correction assumes a constant value, so that a change during a run would make the steps jump. For the same reason, β₁ is
+never raised: early in a run, that would make the steps too long.
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ from typing import NamedTuple
 # The square root assumes that noise dominates the gradient, which ends as the batch grows. A recipe at its best rate
 # tolerates twice that rate on 16 learners, but diverges at four times.
 MAX_SCALED_GROWTH = 4.0
+# Measured speeds vary by about this much, which is no reason to give up steps of a constant size.
+_WHOLE_PARTS_TOLERANCE = 0.1
 
 
 class Contributor(NamedTuple):
@@ -34,24 +39,25 @@ class Contributor(NamedTuple):
 
 
 class Scaling(NamedTuple):
-    """How an optimizer follows the growth of the batch. ``factor`` multiplies the rate and the weight decay."""
+    """How an optimizer follows the growth of the batch."""
 
-    factor: float = 1.0
+    rate_factor: float = 1.0
+    decay_factor: float = 1.0
     momentum_power: float = 1.0
 
 
-def divide_batch(recipe_batch: float, contributors: Sequence[Contributor]) -> list[int]:
-    """Return how many parts of its step each learner takes, from one to all of them."""
+def divide_batch(recipe_batch: float, contributors: Sequence[Contributor]) -> list[float]:
+    """Return how many parts of its step each learner takes on average, from one to all of them."""
     step_seconds = recipe_batch / sum(one.examples_per_second for one in contributors)
-    exact = [min(max(step_seconds * one.examples_per_second / one.part_size, 1), one.num_parts) for one in contributors]
-    nearest = [round(count) for count in exact]
-    if sum(count * one.part_size for count, one in zip(nearest, contributors, strict=True)) >= recipe_batch:
-        return nearest
-    # With less than the recipe's batch, a loop that counts its own steps would end before the run.
-    return [math.ceil(round(count, 6)) for count in exact]
+    counts = [step_seconds * one.examples_per_second / one.part_size for one in contributors]
+    whole_batch = sum(round(count) * one.part_size for count, one in zip(counts, contributors, strict=True))
+    are_nearly_whole = all(math.isclose(count, round(count), rel_tol=_WHOLE_PARTS_TOLERANCE) for count in counts)
+    if are_nearly_whole and math.isclose(whole_batch, recipe_batch):
+        counts = [round(count) for count in counts]
+    return [min(max(count, 1), one.num_parts) for count, one in zip(counts, contributors, strict=True)]
 
 
-def batch_growth(recipe_batch: float, contributors: Sequence[Contributor], counts: Sequence[int]) -> float:
+def batch_growth(recipe_batch: float, contributors: Sequence[Contributor], counts: Sequence[float]) -> float:
     """Return G, given how many parts each learner takes."""
     total = sum(one.examples_per_second for one in contributors)
     steps_per_second = 0.0
@@ -62,6 +68,11 @@ def batch_growth(recipe_batch: float, contributors: Sequence[Contributor], count
 
 
 def scaling_for(growth: float) -> Scaling:
-    """Return the scaling of Adam or Muon for a growth G."""
-    scaled_growth = min(growth, MAX_SCALED_GROWTH)
-    return Scaling(math.sqrt(scaled_growth), scaled_growth)
+    """Return the scaling of Adam or Muon for a growth G.
+
+    Only the rate follows G exactly. The decay and the momentum follow the nearest whole G or 1/G, because optimizers
+    such as torchao's compile their step again for each value of these.
+    """
+    growth = min(growth, MAX_SCALED_GROWTH)
+    whole_growth = float(round(growth)) if growth >= 1 else 1 / round(1 / growth)
+    return Scaling(math.sqrt(growth), math.sqrt(whole_growth), max(whole_growth, 1.0))

@@ -374,7 +374,8 @@ class DataRequest(DataReport):
     wants_bookmark: bool = False
     attempt: DataFault | None = None  # These watched positions are in use, and are blamed if the process is lost.
     faults: tuple[DataFault, ...] = ()  # These faults have occurred since the last request.
-    step_size: int = 0  # The learner now reads this many positions per step. With 0, that is unchanged.
+    step_size: int = 0  # The learner now reads up to this many positions per step. With 0, that is unchanged.
+    step_fill: float = 1.0  # Its average step has this share of them.
 
 
 @dataclass(frozen=True, kw_only=True)

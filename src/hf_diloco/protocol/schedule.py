@@ -59,15 +59,24 @@ class Schedule(NamedTuple):
     num_datasets: float = 0.0  # in a run by epochs that has several learners
     keeps_gradient_norm: float = 0.0  # 0 or 1, because ranks share a schedule as floats; see algorithm/clipping.py
     # The next four fields change only with `recipe_learners`. See algorithm/batch_scaling.py.
-    batch_share: float = 1.0  # The learner trains this part of its script's step.
+    batch_share: float = 1.0  # The learner trains this part of its script's step on average. See `BatchCounter`.
     batch_growth: float = 1.0
     momentum_power: float = 1.0
     recipe_steps: float = 0.0  # The recipe would take this many steps for the whole run. It is 0 if unknown.
     stands_by: float = 0.0  # With 1, the learner takes no more steps unless a later schedule needs it again.
 
+    def mean_part(self, count: int) -> float:
+        """Return how many of the batches or examples of its script's step the learner trains on average."""
+        # The share is a quotient, whose rounding error must not turn a whole number into a fraction.
+        return max(round(count * self.batch_share, 9), 1.0)
+
     def part_of(self, count: int) -> int:
-        """Return how many of the batches or examples of its script's step the learner trains."""
-        return max(round(count * self.batch_share), 1)
+        """Return the whole number that is nearest to :meth:`mean_part`."""
+        return round(self.mean_part(count))
+
+    def largest_part(self, num_batches: int) -> int:
+        """Return how many of its script's batches the learner's longest steps have."""
+        return math.ceil(self.mean_part(num_batches))
 
     @property
     def has_step_left(self) -> bool:
@@ -86,3 +95,18 @@ class Schedule(NamedTuple):
         """Return the schedule with its progress limited, so that it does not end training before the next step."""
         progress = min(self.progress, 1 - self.progress_per_step, math.nextafter(1, 0))
         return self._replace(progress=progress, stands_by=0.0)
+
+
+class BatchCounter:
+    """Turns a learner's share of the batch into whole batches, by carrying the remainder over to the next step.
+
+    The counts depend only on the schedule of each step, so all ranks and a replay get the same ones.
+    """
+
+    def __init__(self) -> None:
+        self._remainder = 0.5
+
+    def take(self, schedule: Schedule, num_batches: int) -> int:
+        """Return how many of its script's ``num_batches`` the next step has. Call this once per step."""
+        count, self._remainder = divmod(round(self._remainder + schedule.mean_part(num_batches), 9), 1)
+        return int(count)

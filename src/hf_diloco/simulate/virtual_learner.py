@@ -28,7 +28,7 @@ from hf_diloco.protocol.learner.life_cycle import OVER
 from hf_diloco.protocol.learner.local_fragment import PendingUpdate
 from hf_diloco.protocol.learner.state import Operation, OperationKind
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import BatchCounter, Schedule
 from hf_diloco.simulate.real_size import Costs
 from hf_diloco.simulate.virtual_network import Agenda, Channel, Speed, Worker
 
@@ -140,6 +140,8 @@ class VirtualLearner:
         self.progress = self._exchange.progress
         self._schedule: Schedule | None = None  # set by the first `Welcome`
         self._batch: Spans = ()
+        self._batch_counter = BatchCounter()
+        self._batch_share = 1.0  # The current step has this part of the script's batches.
         self._waits: Callable[[], None] | None = self._wait_for_start  # None during a step
         self._poll_at = 0.0
         self._drain: Drain | None = None
@@ -323,8 +325,9 @@ class VirtualLearner:
         elif self._expects_end:
             self._wait(self._wait_for_end)
         elif data is None:
+            self._take_batches(schedule)
             self._begin_step(step)
-        elif (allotment := data.allot(schedule.part_of(data.cursor.spec.step_size), 0)).spans:
+        elif (allotment := data.allot(round(self._take_batches(schedule) * data.cursor.spec.step_size), 0)).spans:
             self._batch = allotment.spans
             self._tell_model("positions", list(positions_of(self._batch)))
             run = data.cursor.plan.spec
@@ -336,6 +339,12 @@ class VirtualLearner:
                 self._exchange.send(self.progress.report())
             self._wait(self._wait_for_data)
 
+    def _take_batches(self, schedule: Schedule) -> float:
+        """Choose the share of the script's batches that the next step has, and return it."""
+        num_parts = self.hello.step.num_parts
+        self._batch_share = self._batch_counter.take(schedule, num_parts) / num_parts
+        return self._batch_share
+
     def _tell_model(self, name: str, value: object) -> None:
         if hasattr(self.model, name):
             setattr(self.model, name, value)
@@ -346,7 +355,7 @@ class VirtualLearner:
             self.milestones.first_step_at = self._agenda.now
         self._tell_model("schedule", self._schedule)
         self.model.begin_step(schedule_step)
-        seconds = self.speed.seconds_for(self.progress.schedule.batch_share)
+        seconds = self.speed.seconds_for(self._batch_share)
         self._agenda.after(self.speed.vary(seconds, self._step_jitter), self._end_step)
 
     def _end_step(self) -> None:

@@ -247,7 +247,9 @@ class DataCursor:
         """Return a request for more training data, or ``None`` if no request is needed yet."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
-        self._stock.step_size = progress.schedule.part_of(self.spec.step_size)
+        # Leases are multiples of this size. It consists of whole batches, so that none is padded or dropped.
+        num_batches = progress.schedule.largest_part(progress.num_step_parts)
+        self._stock.step_size = self.spec.step_size * num_batches // progress.num_step_parts
         outlook = self._outlook(progress)
         if not (self._must_request or self.has_news):
             is_early = not outlook.num_new and now < self._requested_at + _POLL_SECONDS
@@ -272,6 +274,7 @@ class DataCursor:
             attempt=self._attempt if self.has_attempt else None,
             faults=tuple(self._faults),
             step_size=self._stock.step_size,
+            step_fill=progress.schedule.mean_part(progress.num_step_parts) / num_batches,
             **wanted._asdict(),
         )
         self._faults, self.has_news = [], False

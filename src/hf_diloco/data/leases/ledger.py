@@ -159,6 +159,7 @@ class DataLedger:
         data = self._datasets[reader.dataset]
         self._requested_at[learner_id] = now
         reader.step_size = request.step_size or reader.step_size
+        reader.step_fill = request.step_fill
         self._expire(
             members, now, wanted=reader.dataset if request.is_waiting else None, waiter=members.get(learner_id)
         )
@@ -206,7 +207,8 @@ class DataLedger:
         training = [other for other in others if other.present(now)]
         if not training:
             return math.inf
-        return pacing.steps_in_time(members[learner_id], training, self._num_left()[reader.dataset] / reader.step_size)
+        num_steps_left = self._num_left()[reader.dataset] / reader.mean_step_size
+        return pacing.steps_in_time(members[learner_id], training, num_steps_left)
 
     def _limit(self, learner_id: int, peers: Mapping[int, Reader], max_steps: float) -> float:
         """Return how many positions a learner may hold, and record whether that leaves it without any.
@@ -214,7 +216,7 @@ class DataLedger:
         A limit assumes that the others train the rest. They do not if it is reserved for a trial on this learner, if
         they have failed on it, or if they are held back too. All learners would then wait for each other.
         """
-        step_size = peers[learner_id].step_size
+        step_size = peers[learner_id].mean_step_size
         if max_steps * step_size >= 1:
             self._held_back.discard(learner_id)
             return max_steps * step_size
@@ -250,7 +252,7 @@ class DataLedger:
 
     def share_of_step(self, learner_id: int) -> float:
         """Return what one step of a learner adds to :meth:`progress`."""
-        return self._readers[learner_id].step_size * self._share_of_position
+        return self._readers[learner_id].mean_step_size * self._share_of_position
 
     def share_left(self, learner_id: int) -> float:
         """Return what the rest of a learner's dataset adds to :meth:`progress`."""

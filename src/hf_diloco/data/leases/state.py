@@ -37,6 +37,12 @@ class Reader:
     components: tuple[int, ...] = ()  # of each of its sources
     has_retried: bool = False  # it was given `failed_twice` once more, and none of its steps has been merged since
     block_size: int = 0  # see DataSpec.block_size
+    step_fill: float = 1.0  # see DataRequest.step_fill
+
+    @property
+    def mean_step_size(self) -> float:
+        """The positions of an average step."""
+        return max(self.step_fill * self.step_size, 1.0)
 
     @property
     def is_healthy(self) -> bool:

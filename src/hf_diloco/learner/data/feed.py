@@ -93,7 +93,7 @@ class DataFeed(ABC):
 
     @property
     def step_size(self) -> int:
-        """The positions of this learner's next step, over all ranks."""
+        """The positions of this learner's average step, over all ranks."""
         return self._learner.schedule.part_of(self.source.spec.step_size)
 
     @property
@@ -301,7 +301,9 @@ class SpanFeed(DataFeed):
         return len(self._unloaded) + (size_of(self._ahead.spans) if self._ahead else 0)
 
     def _allot(self) -> None:
-        count = self.step_size + self._reserve - self._num_queued
+        num_batches = max(self.source.spec.step_size // self.source.batch_size, 1)
+        max_step_size = self.source.spec.step_size * self._learner.schedule.largest_part(num_batches) // num_batches
+        count = max_step_size + self._reserve - self._num_queued
         allotment = self._share(lambda data: data.allot(count, self._num_queued))
         self._reader.queue.extend(allotment.spans)
         self._unloaded.extend(allotment.spans)

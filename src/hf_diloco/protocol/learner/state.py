@@ -185,6 +185,11 @@ class LearnerState:
         return self._hello.schedule[0] if self._hello.schedule else Schedule()
 
     @property
+    def num_step_parts(self) -> int:
+        """The number of batches into which a recipe can divide the script's step."""
+        return self._hello.step.num_parts
+
+    @property
     def has_final_values(self) -> bool:
         """Whether the run has finished and all final global updates have been applied or scheduled."""
         return self.stage is Stage.RELEASED and all(fragment.arrival is None for fragment in self.fragments)

@@ -107,6 +107,7 @@ class Member:
     global_step: int = 0
     steps: int = 0
     step_seconds: float = 1.0
+    step_spread: float = 1.0  # With a recipe, its longest steps have this many times the batches of its shortest.
     copies_per_step: float = 0.0  # see Progress
     progressed_at: float | None = None  # when it last reported a new inner step
     alive_at: float = -math.inf  # when it last reported that it works, which it also does without steps
@@ -192,7 +193,8 @@ class Member:
     def answer_seconds(self) -> float:
         """How long the learner may take to answer a request: one step, and the time in transit."""
         upload_seconds = max((request.upload_seconds for request in self.requests.values()), default=0.0)
-        return self.step_seconds + max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
+        transit_seconds = max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
+        return self.step_spread * self.step_seconds + transit_seconds
 
     @property
     def tokens_per_second(self) -> float:

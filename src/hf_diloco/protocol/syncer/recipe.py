@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hf_diloco.algorithm.batch_scaling import Contributor, Scaling, batch_growth, divide_batch, scaling_for
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import Schedule, StepSpec
-from hf_diloco.protocol.syncer.member_states import Activity, Instruction
+from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members, combined_work
 
 # Step times vary with the length of the examples, so only a larger change of a learner's speed divides the batch again.
@@ -46,7 +46,10 @@ class Recipe:
         self.growth = self._target_growth = 1.0
         self._learners: dict[int, _Learner] = {}
         self._planned_speeds: dict[int, float] = {}
+        self._num_settled = 0
         self._reviewed_step: int | None = None
+        # This is the largest number of learners that were connected at once. A resumed run begins with all it knows.
+        self._fleet_size = len(members)
 
     def join(self, learner_id: int, spec: StepSpec, held: Schedule | None) -> None:
         """Register a connection. ``held`` is the schedule of a process that was connected before."""
@@ -55,6 +58,7 @@ class Recipe:
             spec = spec._replace(num_examples=self._first.num_examples or 1)
         share = held.batch_share if held and spec.num_parts > 1 else 1.0
         learner = self._learners[learner_id] = _Learner(spec, share, share)
+        self._fleet_size = max(self._fleet_size, len(self._learners))
         self._planned_speeds = {}
         growth = held.batch_growth if held else self._plan_first_step(learner_id, learner)
         if self._reviewed_step is None:
@@ -62,9 +66,14 @@ class Recipe:
 
     def _plan_first_step(self, learner_id: int, learner: _Learner) -> float:
         """Give a new process the share that it has if it is as fast as the others, and return the resulting G."""
-        others = [other for who, other in self._learners.items() if who != learner_id]
+        # Learners that lost their machines together tend to return together. A share that is too small costs a few
+        # short steps, whereas a whole step would keep this learner out of the others' first merges.
+        num_remaining = sum(member.connection is not Connection.LEFT for member in self._members.values())
+        num_expected = min(self._fleet_size, num_remaining)
         if self._reviewed_step is None:
-            others += [learner] * (self._config.expected_learners - len(self._learners))
+            num_expected = max(num_expected, self._config.expected_learners)
+        others = [other for who, other in self._learners.items() if who != learner_id]
+        others += [learner] * (num_expected - len(self._learners))
         contributors = [_contributor(one.spec, 1.0) for one in (learner, *others)]
         counts = divide_batch(self.batch_size, contributors)
         learner.wanted_share = counts[0] / learner.spec.num_parts
@@ -78,6 +87,8 @@ class Recipe:
         """Record the share that a learner now trains."""
         learner = self._learners[learner_id]
         learner.held_share = schedule.batch_share if learner.spec.num_parts > 1 else 1.0
+        num_batches = schedule.mean_part(learner.spec.num_parts)
+        self._members[learner_id].step_spread = math.ceil(num_batches) / math.floor(num_batches)
 
     def keep_whole(self, learner_id: int) -> None:
         """Record that a learner has found that it cannot divide its steps."""
@@ -85,17 +96,22 @@ class Recipe:
         self._planned_speeds = {}
 
     def steps_per_step(self, learner_id: int) -> float:
-        """Return how many steps of the recipe one step of a learner trains, or 0 if it is not connected."""
+        """Return how many steps of the recipe a step of a learner trains on average, or 0 if it is not connected."""
         learner = self._learners.get(learner_id)
         return learner.held_share * learner.spec.num_examples / self.batch_size if learner else 0.0
 
     def review(self, outer_step: int) -> None:
         """Follow the learners and their speeds, once per global step."""
-        is_reconnecting = not all(member.steps for member in self._members.working)
-        if outer_step == self._reviewed_step or is_reconnecting or not (speeds := self._relative_speeds()):
+        if outer_step == self._reviewed_step:
             return
-        if self._has_changed(speeds):
+        is_reconnecting = not all(member.steps for member in self._members.working)
+        if is_reconnecting or not (speeds := self._relative_speeds()):
+            return
+        # The first steps give only a rough speed, whose error would otherwise stay within the tolerance for good.
+        num_settled = sum(self._members[who].throughput.is_settled for who in speeds)
+        if self._has_changed(speeds) or num_settled != self._num_settled:
             self._plan(speeds)
+            self._num_settled = num_settled
         num_steps = 1 if self._reviewed_step is None else outer_step - self._reviewed_step
         self._reviewed_step = outer_step
         change = math.log(self._target_growth / self.growth)
@@ -110,8 +126,8 @@ class Recipe:
         learner = self._learners[learner_id]
         scaling = scaling_for(self.growth) if learner.spec.is_scalable else Scaling()
         return schedule._replace(
-            rate_factor=schedule.rate_factor * scaling.factor,
-            decay_factor=schedule.decay_factor * scaling.factor,
+            rate_factor=schedule.rate_factor * scaling.rate_factor,
+            decay_factor=schedule.decay_factor * scaling.decay_factor,
             momentum_power=scaling.momentum_power,
             batch_share=learner.wanted_share,
             batch_growth=self.growth,
