@@ -124,12 +124,15 @@ def test_unequal_learners_share_the_steps_of_the_recipe(num_parts, scale):
 @pytest.mark.parametrize(("step_seconds", "num_parts"), [([1] * 3, 4), ([60] * 7, 8), ([1, 1.6], 4)])
 def test_step_of_a_learner_is_a_step_of_the_recipe_despite_a_remainder(step_seconds, num_parts):
     run, models = start(step_seconds, num_parts)
+    # The first learner knows of no other, and so begins with two whole steps.
+    run.run(until=3 * step_seconds[0])
+    run.participants.clear()
     run.run()
     assert run.syncer.ledger.tokens_merged == pytest.approx(100 * 8 * 3, rel=0.02)
     for model in models:
         assert model.scheduler_steps[80] - model.scheduler_steps[20] == pytest.approx(60, abs=3)
     assert {model.schedules[-1].batch_growth for model in models} == {1}
-    assert run.participants[len(models)] >= run.participants.total() - 3
+    assert run.participants[len(models)] >= run.participants.total() - 1
 
 
 def test_learners_that_return_together_begin_with_their_shares():
