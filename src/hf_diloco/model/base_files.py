@@ -84,7 +84,8 @@ class BaseMatcher:
     def __init__(self, paths: list[Path]) -> None:
         self._by_shape: dict[Shape, list[_Source]] = defaultdict(list)
         self._shapes: dict[str, Shape] = {}
-        # Each block has a tensor's name, its own shape and its start. Its sources equal all of its pieces so far.
+        # A block is a part of a model's tensor that may be stored as one tensor in the files. It is identified by the
+        # tensor's name, the block's shape and its offset, and maps to the stored tensors that have matched it so far.
         self._blocks: dict[tuple[str, Shape, int], list[_Source]] = {}
         self._indexes: dict[tuple[Shape, int, int, torch.dtype], dict[bytes, list[_Source]]] = {}
         for path in paths:

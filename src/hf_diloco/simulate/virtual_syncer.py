@@ -78,7 +78,7 @@ class _RecordingDetector(FaultDetector):
 class VirtualSyncer(RunCoordinator):
     """A coordinator without shards or a mirror. It writes its first and last checkpoints to a temporary directory."""
 
-    # If set, this takes the index of a merged fragment, and calls the function when the merge has taken its time.
+    # This hook simulates the duration of a merge. It gets the fragment's index and a callback that completes the merge.
     delay_merge: Callable[[int, Callable[[], None]], None] | None = None
 
     def __init__(self, run_spec: RunSpec, links: SyncerLinks, record: Callable[..., object]) -> None:

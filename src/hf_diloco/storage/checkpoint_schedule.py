@@ -17,7 +17,8 @@ _LONG_JOURNAL_BYTES_PER_PARAMETER = 2 * _CHECKPOINT_BYTES_PER_PARAMETER
 SHORT_JOURNAL_BYTES_PER_PARAMETER = 8
 # Less than this replays in a moment, so a checkpoint would cost more than it saves.
 _MIN_JOURNAL_BYTES = 64 << 20
-# With slow steps, checkpoints are also due by time, as points to roll back to. They take this rate, or this interval.
+# With slow steps, the journal fills too slowly to leave points to roll back to, so checkpoints are also due by time.
+# Those are spaced so that they write this many bytes per second on average, but are at most half an hour apart.
 _TIMED_BYTES_PER_SECOND = 1e6
 _MAX_PAUSE_SECONDS = 1800.0
 

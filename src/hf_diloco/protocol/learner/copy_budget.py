@@ -13,7 +13,8 @@ BUS_BYTES_PER_SECOND = 25e9  # PCIe 4.0 with 16 lanes
 MAX_STEP_SHARE = 0.05
 # PyTorch never returns pinned memory to the system, and rounds each block up to a power of two.
 MAX_PINNED_BYTES = 1 << 30
-# To keep up with faster learners, a learner reads at most this share of the model at once: one byte per parameter.
+# A slow learner copies more fragments in each step, to keep up with the others. This limits them to a quarter of the
+# model, so that their fp32 buffers need at most one byte of host memory for each parameter of the model.
 _MAX_MODEL_SHARE = 0.25
 MAX_PLANNED_OPERATIONS = 128
 _MIN_PLANNED_OPERATIONS = 8
