@@ -1,0 +1,79 @@
+"""Compare seeded jobs with one machine. `python tests/recipes 7` repeats seed 7, and `0:200` runs 200 seeds."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import multiprocessing
+import os
+import resource
+import sys
+from pathlib import Path
+
+_ENVIRONMENT = {
+    "PYTHONHASHSEED": "0",
+    "OMP_NUM_THREADS": "1",
+    "USE_HUB_KERNELS": "0",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "HF_DILOCO_TOKEN": "ab" * 32,
+    "HF_DILOCO_TRANSPORT": "direct",
+}
+# Simulated processes leave their memory and their open files behind.
+_SEEDS_PER_PROCESS = 50
+
+
+def parse_seeds(text: str) -> range:
+    first, _, stop = text.partition(":")
+    return range(int(first), int(stop) if stop else int(first) + 1)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python tests/recipes", description=__doc__)
+    parser.add_argument("seeds", nargs="+", type=parse_seeds, metavar="SEED|FIRST:STOP")
+    parser.add_argument("--only", default="", metavar="TEXT", help="skip seeds whose description lacks this text")
+    parser.add_argument("--logs", type=Path, metavar="DIR", help="write all steps and messages to DIR/SEED.log")
+    return parser.parse_args()
+
+
+def run_seeds(seeds: list[int], logs: Path | None) -> int:
+    """Print the outcome of each seed, and return how many have failed."""
+    from recipes.compare import compare
+
+    num_failed = 0
+    for seed in seeds:
+        outcome = compare(seed)
+        verdict = "FAILED" if outcome.problems else "passed"
+        report = "\n    ".join([f"seed {seed} {verdict}: {outcome.summary}", *outcome.problems])
+        print(report, flush=True)
+        if logs:
+            logs.mkdir(parents=True, exist_ok=True)
+            (logs / f"{seed}.log").write_text(f"{outcome.log}\n{report}\n")
+        num_failed += bool(outcome.problems)
+    return num_failed
+
+
+def main() -> int:
+    args = parse_arguments()
+    # A finalizer must not run in another simulated process.
+    gc.disable()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    from recipes import compare, isolation
+
+    isolation.install()
+    seeds = [seed for some in args.seeds for seed in some if args.only in str(compare.draw_scenario(seed))]
+    num_failed = 0
+    for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            batch = seeds[first : first + _SEEDS_PER_PROCESS]
+            num_failed += pool.apply(run_seeds, (batch, args.logs and args.logs.absolute()))
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    print(f"{num_failed} of {len(seeds)} seeds failed, in {usage.ru_utime + usage.ru_stime:.1f} CPU s", flush=True)
+    return int(num_failed > 0)
+
+
+if __name__ == "__main__":
+    if not _ENVIRONMENT.items() <= os.environ.items():
+        os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | _ENVIRONMENT)
+    sys.path[0] = str(Path(__file__).absolute().parent.parent)
+    os._exit(main())

@@ -1,0 +1,189 @@
+"""Compares a finished job with one machine. Each message begins with the kind of problem."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from statistics import mean
+
+from recipes.job import Job, train_alone
+from recipes.scenario import Recipe
+from recipes.training import PEAK_RATE, Attempt, Step, read_marks
+
+_EXAMPLES_TOLERANCE = 0.02
+_LOSS_TOLERANCE = 0.05
+_WEIGHT_TOLERANCE = 0.15
+_MAX_IDLE_STEPS = 3
+_MAX_STEPS_TO_WARN = 10
+_OTHER_BATCH = "recipe's batch"
+
+
+def count(steps: Iterable[Step]) -> int:
+    return sum(len(step.examples) for step in steps)
+
+
+class Comparison:
+    """A job whose processes have all exited, and its script on one machine."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._scenario = job.scenario
+        self._recipe = self._recipe_that_counts()
+        self._alone = train_alone(self._recipe)
+        self._marks = read_marks(job.directory.model)
+        self._merged = [job.steps[mark] for mark in sorted(set.intersection(*self._marks))]
+        self._partly_merged = [job.steps[mark] for mark in sorted(set.union(*self._marks))]
+        self._finishers = [
+            script.attempt for script in job.scripts if script.exit_code == 0 and not script.is_interrupted
+        ]
+        self._num_expected = count(self._alone.steps)
+        step_of_each = sum(machine.recipe.step_size for machine in self._scenario.machines)
+        self._tolerance = max(_EXAMPLES_TOLERANCE * self._num_expected, step_of_each)
+        self._takes_all_steps = any(script.has_said("takes all of its") for script in job.scripts)
+
+    def __str__(self) -> str:
+        return f"{count(self._merged)} of {self._num_expected} examples"
+
+    def problems(self) -> Iterator[str]:
+        yield from self._check_examples()
+        yield from self._check_warnings()
+        yield from self._check_single_learner()
+        yield from self._check_rates()
+        yield from self._check_losses()
+        yield from self._check_saves()
+        yield from self._check_time()
+
+    def _recipe_that_counts(self) -> Recipe:
+        """Return the recipe that the user has stated, or else that of the first script to begin a step."""
+        if self._scenario.states_batch:
+            return self._scenario.recipe
+        return min(self._job.steps, key=lambda step: step.began_at).attempt.recipe
+
+    @property
+    def _max_examples(self) -> int:
+        """A loop that has announced that it takes all its steps may train a batch of every machine in each of them."""
+        if not (self._takes_all_steps and self._recipe.max_steps):
+            return self._num_expected
+        batch_of_each = sum(machine.recipe.batch_size for machine in self._scenario.machines)
+        return max(self._num_expected, self._recipe.max_steps * batch_of_each)
+
+    def _check_examples(self) -> Iterator[str]:
+        if count(self._partly_merged) < self._num_expected - self._tolerance:
+            yield f"too few examples: the model has {self}"
+        elif count(self._merged) > self._max_examples + self._tolerance:
+            yield f"too many examples: the model has {self}"
+        elif self._recipe.num_epochs:
+            missing = _examples(self._alone.steps) - _examples(self._partly_merged)
+            if missing.total() > self._tolerance:
+                yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
+        else:
+            num_distinct, num_alone = len(_examples(self._partly_merged)), len(_examples(self._alone.steps))
+            if num_distinct < num_alone - self._tolerance:
+                yield f"other examples: the model has {num_distinct} distinct ones instead of {num_alone}"
+
+    def _check_warnings(self) -> Iterator[str]:
+        """Check that both terminals mention a batch that is not the recipe's, and only such a batch."""
+        for script in self._job.scripts:
+            differs = script.attempt.recipe.step_size != self._recipe.step_size
+            if len(script.attempt.steps) > _MAX_STEPS_TO_WARN and differs != script.has_warned(_OTHER_BATCH):
+                yield f"warning: {script.process.name} {'does not warn' if differs else 'warns'} of its batch"
+            elif script.has_warned(_OTHER_BATCH) and not any(one.has_warned("recipe") for one in self._job.syncers):
+                yield f"warning: the syncer does not warn of the batch of {script.process.name}"
+
+    def _check_single_learner(self) -> Iterator[str]:
+        if len(self._job.scripts) == 1 and self._scenario.event == "none":
+            rates = [step.applied_rate for step in self._merged]
+            if rates != [step.applied_rate for step in self._alone.steps]:
+                yield "single learner: its steps or their rates differ from those of plain training"
+
+    def _check_rates(self) -> Iterator[str]:
+        """Check that each merged step has a rate that one machine has at about the same point of the data.
+
+        A learner never waits, so it only knows the position from the start of its previous step. Nor can it know which
+        examples will be lost. The point thus lies between the merged examples at that time and all until its own end.
+        """
+        alone = self._alone.steps
+        starts = [0, *accumulate(len(step.examples) for step in alone)]
+        rates = [step.scheduled_rate for step in alone]
+        rates.append(0.0 if self._recipe.schedule in ("linear", "cosine") else PEAK_RATE)
+        slack = self._tolerance + self._recipe.step_size
+        previous: dict[Attempt, Step] = {}
+        for step in self._merged:
+            informed_at = previous.get(step.attempt, step).began_at
+            previous[step.attempt] = step
+            earlier = [other for other in self._merged if other.ended_at <= informed_at]
+            first = min(count(earlier), starts[-1])
+            if self._takes_all_steps and earlier:
+                own_steps = Counter(other.attempt.directory for other in earlier)
+                first = min(first, max(own_steps.values()) * self._recipe.step_size)
+            last = count(other for other in self._job.steps if other.ended_at < step.ended_at)
+            near = [rate for start, rate in zip(starts, rates, strict=True) if first - slack <= start <= last + slack]
+            if not min(near) - 1e-12 <= step.scheduled_rate <= max(near) + 1e-12:
+                yield (
+                    f"rate: {step.attempt.directory.name} has {step.scheduled_rate:.3g} at {step.ended_at:.1f} s, "
+                    f"after {first} to {last} examples, where one machine has {min(near):.3g} to {max(near):.3g}"
+                )
+                return
+
+    def _check_losses(self) -> Iterator[str]:
+        for attempt in self._finishers:
+            # An auxiliary term has another weight on one machine too if the accumulation differs.
+            if attempt.recipe.accumulation != self._recipe.accumulation or len(attempt.steps) < 20:
+                continue
+            if self._alone.logged_losses:
+                loss, expected = mean(attempt.logged_losses), mean(self._alone.logged_losses)
+                if not math.isclose(loss, expected, rel_tol=_LOSS_TOLERANCE):
+                    yield f"loss: {attempt.directory.name} logs {loss:.3g} instead of {expected:.3g}"
+            for index, term in enumerate(["main", "auxiliary"]):
+                weight = mean(step.gradients[index] for step in attempt.steps)
+                expected = mean(step.gradients[index] for step in self._alone.steps)
+                if not math.isclose(weight, expected, rel_tol=_WEIGHT_TOLERANCE):
+                    yield f"loss: the {term} term weighs {weight:.3g} on {attempt.directory.name}, not {expected:.3g}"
+
+    def _check_saves(self) -> Iterator[str]:
+        savers = [attempt for attempt in self._finishers if (attempt.directory / "final").exists()]
+        # A slow or late loop may not reach the step at which it saves.
+        if len(savers) < (1 if self._recipe.saves_in_loop else len(self._finishers)):
+            yield f"save: only {len(savers)} of {len(self._finishers)} scripts save their model"
+        for attempt in savers:
+            if read_marks(attempt.directory / "final") != self._marks:
+                yield f"save: the model of {attempt.directory.name} is not the final one"
+        # A script that starts again without a checkpoint has more steps left than the run.
+        if self._scenario.event in ("none", "syncer_crash", "failed_attempt") and self._finishers:
+            num_idle = min(attempt.num_idle_steps for attempt in self._finishers)
+            if num_idle > _MAX_IDLE_STEPS:
+                yield f"idle steps: every script ends with at least {num_idle}, which erase a moving average"
+
+    def _check_time(self) -> Iterator[str]:
+        """Check that the other machines do not delay one that trains from the start to the end."""
+        if self._scenario.event not in ("none", "late_join", "departure"):
+            return
+        machines = self._scenario.machines
+        steady = machines if self._scenario.event == "none" else machines[:-1]
+        alone_seconds = min(one.delay_seconds + self._num_expected * one.example_seconds for one in steady)
+        slowest_step_seconds = max(one.recipe.step_size * one.example_seconds for one in machines)
+        seconds = self._merged[-1].ended_at - self._job.began_at
+        if seconds > 1.05 * alone_seconds + slowest_step_seconds:
+            yield f"time: the job trains for {seconds:.0f} s, and one of its machines alone for {alone_seconds:.0f} s"
+
+
+def check_exits(job: Job) -> Iterator[str]:
+    """Check that all processes have ended as they do on one machine, and that there is a model."""
+    syncer = job.syncers[-1]
+    if syncer.exit_code:
+        yield f"exit code: {syncer.exit_code} from the syncer, after {syncer.terminal[-1:]}"
+    for script in job.scripts:
+        runs_out_of_memory = script.attempt.recipe != script.attempt.machine.recipe
+        if script.exit_code not in (None, int(runs_out_of_memory)):
+            yield f"exit code: {script.exit_code} from {script.process.name}, after {script.process.output[-1:]}"
+    if job.running:
+        names = ", ".join(program.process.name for program in job.running)
+        yield f"end: nothing trains after {count(job.steps)} examples, but these still wait: {names}"
+    elif not job.directory.model.exists():
+        yield "end: the syncer has saved no model"
+
+
+def _examples(steps: Iterable[Step]) -> Counter[int]:
+    return Counter(example for step in steps for example in step.examples)

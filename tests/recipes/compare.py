@@ -1,0 +1,86 @@
+"""Runs the job of one seed, and describes its outcome."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import hashlib
+import os
+import pprint
+import tempfile
+from dataclasses import dataclass, field
+
+from simulation import seams
+from simulation.disk import disk
+from simulation.network import Quality, network
+from simulation.scheduler import current_process, scheduler
+from simulation.threads import Thread
+
+from recipes import events
+from recipes.checks import Comparison, check_exits
+from recipes.isolation import Terminals
+from recipes.job import Job
+from recipes.scenario import draw_scenario
+
+
+@dataclass
+class Outcome:
+    """The result of a seed. Its summary has a checksum of the steps, which is the same whenever it is repeated."""
+
+    summary: str
+    problems: list[str] = field(default_factory=list)
+    log: str = ""
+
+
+def compare(seed: int) -> Outcome:
+    """Run a seed in a temporary directory. Call `isolation.install` first."""
+    # Accelerate collects garbage, which must not run the finalizers of an earlier seed.
+    gc.freeze()
+    scenario = draw_scenario(seed)
+    step_seconds = scenario.step_seconds
+    scheduler.reset(seed)
+    seams.stretch_polling(step_seconds)
+    disk.reset(flush_seconds=0.002)
+    links = Quality(latency_seconds=0.02, bytes_per_second=1e7, break_chance=0.0, redial_seconds=step_seconds / 4)
+    network.reset(links, lambda *_: None)
+    job, outcome = Job(scenario), Outcome(str(scenario))
+    user = scheduler.new_process("user")
+    Thread(_operate, (job, outcome), process=user).start()
+    with (
+        tempfile.TemporaryDirectory(prefix="recipes-", dir="/dev/shm") as directory,
+        contextlib.redirect_stdout(Terminals()),
+        contextlib.redirect_stderr(Terminals()),
+    ):
+        os.chdir(directory)
+        scheduler.run(user)
+        os.chdir("/")
+    checksum = hashlib.sha256(repr([step[1:] for step in job.steps]).encode()).hexdigest()[:8]
+    outcome.summary += f", steps {checksum}"
+    outcome.problems += scheduler.problems
+    outcome.log = _log(job)
+    return outcome
+
+
+def _operate(job: Job, outcome: Outcome) -> None:
+    getattr(events, job.scenario.event)(job)
+    job.wait_until(lambda: not job.running)
+    for program in job.running:
+        scheduler.note(f"{program.process.name} waits at\n{program.stack}")
+    outcome.problems += check_exits(job)
+    if not outcome.problems:
+        comparison = Comparison(job)
+        outcome.problems += comparison.problems()
+        outcome.summary += f", {comparison}"
+    current_process().kill()
+
+
+def _log(job: Job) -> str:
+    lines = [(seconds, text) for seconds, _, text in scheduler.log]
+    num_examples = 0
+    for step in job.steps:
+        num_examples += len(step.examples)
+        rates = f"rate {step.scheduled_rate:.3g}, applied as {step.applied_rate:.3g}"
+        text = f"{step.attempt.directory.name} STEP of {len(step.examples)} examples, {num_examples} in all, {rates}"
+        lines.append((step.ended_at, text))
+    lines.sort(key=lambda line: line[0])
+    return "\n".join([pprint.pformat(job.scenario), *(f"{seconds:9.2f} s  {text}" for seconds, text in lines)])

@@ -1,0 +1,168 @@
+"""Starts the syncer and the scripts of a job as simulated processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import traceback
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from greenlet import getcurrent
+from simulation.disk import ROOT
+from simulation.scheduler import scheduler
+from simulation.services import hf_diloco
+from simulation.threads import Event, Thread
+
+from hf_diloco.integrations.autoattach import hooks
+from hf_diloco.launcher.learner import as_variables
+from hf_diloco.storage.run_directory import RunDirectory
+from recipes import isolation, loop_scripts, trainer_script
+from recipes.scenario import Machine, Recipe, Scenario
+from recipes.training import Attempt, Step
+
+_ADDRESS = "127.0.0.1:29600"
+_SCRIPTS = {
+    "trainer": trainer_script.main,
+    "epochs": loop_scripts.by_epochs,
+    "by hand": loop_scripts.accumulating_by_hand,
+    "break": loop_scripts.with_break,
+    "while": loop_scripts.with_while,
+    "explicit": loop_scripts.explicit,
+}
+
+
+class Program:
+    """A process that starts after a delay. Its exit code stays None if it is killed."""
+
+    def __init__(self, name: str, main: Callable[[], int], delay_seconds: float = 0.0) -> None:
+        self.process = scheduler.new_process(name)
+        self.exit_code: int | None = None
+        self.is_interrupted = False
+        self.exited = Event()
+        self.process.at_exit.append(self.exited.set)
+        Thread(self._run, (main, delay_seconds), process=self.process).start()
+
+    @property
+    def terminal(self) -> list[str]:
+        return self.process.output + self.process.warnings
+
+    @property
+    def stack(self) -> str:
+        return "".join(traceback.format_stack(self._main_task.gr_frame))
+
+    def has_said(self, text: str) -> bool:
+        return any(text in line for line in self.terminal)
+
+    def has_warned(self, text: str) -> bool:
+        return any(text in line for line in self.process.warnings)
+
+    def kill(self) -> None:
+        self.is_interrupted = True
+        self.process.kill()
+
+    def terminate(self) -> None:
+        """Send SIGTERM. A learner's handler needs the frame that the signal interrupts."""
+        self.is_interrupted = True
+        if self.process.is_alive and callable(handler := self.process.handlers.get(signal.SIGTERM)):
+            Thread(lambda: handler(signal.SIGTERM, self._main_task.gr_frame), process=self.process).start()
+        else:
+            self.process.kill()
+
+    def _run(self, main: Callable[[], int], delay_seconds: float) -> None:
+        self._main_task = getcurrent()
+        scheduler.sleep(delay_seconds)
+        scheduler.note(f"{self.process.name} starts")
+        self.exit_code = main()
+        scheduler.note(f"{self.process.name} exits with {self.exit_code}")
+        self.process.kill()
+
+
+class Script(Program):
+    """A training script, as `hf-diloco join` runs it."""
+
+    def __init__(self, attempt: Attempt, variables: dict[str, str]) -> None:
+        super().__init__(attempt.directory.name, partial(self._main, variables), attempt.machine.delay_seconds)
+        self.attempt = attempt
+        isolation.isolate(self.process)
+
+    def _main(self, variables: dict[str, str]) -> int:
+        os.environ.update(variables)
+        self.attempt.directory.mkdir(exist_ok=True)
+        exit_code = 0
+        try:
+            with hooks.program():
+                _SCRIPTS[self.attempt.recipe.shape](self.attempt)
+        except SystemExit as error:
+            exit_code = error.code or 0
+        except torch.OutOfMemoryError:
+            return 1
+        isolation.run_exit_handlers()
+        return exit_code
+
+
+def train_alone(recipe: Recipe) -> Attempt:
+    """Run a script without a syncer, and return what it has trained."""
+    directory = ROOT / f"alone-{len(scheduler.processes)}"
+    script = Script(Attempt(Machine(recipe, 0.0, 0.0), recipe, directory, []), {})
+    script.exited.wait()
+    assert script.exit_code == 0, script.terminal
+    assert (directory / "final").exists()
+    return script.attempt
+
+
+class Job:
+    """All processes that a scenario has started so far, and their steps."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario = scenario
+        self.path = ROOT / "run"
+        self.steps: list[Step] = []
+        self.syncers: list[Program] = []
+        self.scripts: list[Script] = []
+        self.began_at = scheduler.now
+
+    @property
+    def directory(self) -> RunDirectory:
+        return RunDirectory(self.path, create=False)
+
+    @property
+    def running(self) -> list[Program]:
+        return [program for program in (*self.syncers, *self.scripts) if program.process.is_alive]
+
+    def start(self) -> None:
+        self.start_syncer()
+        for machine in self.scenario.machines:
+            self.join(machine)
+
+    def start_syncer(self) -> None:
+        scenario = self.scenario
+        options = {
+            "recipe_learners": 1,
+            "recipe_batch_size": scenario.states_batch and scenario.recipe.step_size,
+            "total_steps": scenario.states_length and scenario.recipe.max_steps,
+            "num_fragments": scenario.num_fragments,
+        }
+        given = {name: value for name, value in options.items() if value}
+        main = partial(hf_diloco, "syncer", listen=_ADDRESS, run_dir=self.path, no_tls=True, **given)
+        self.syncers.append(Program("syncer", main))
+
+    def join(self, machine: Machine, recipe: Recipe | None = None) -> Script:
+        """Start the script on a machine, with that machine's usual arguments or with those of `recipe`."""
+        learner_id = self.scenario.machines.index(machine)
+        epochs = machine.recipe.num_epochs if self.scenario.states_length else None
+        attempt = Attempt(machine, recipe or machine.recipe, ROOT / f"machine-{learner_id}", self.steps)
+        self.scripts.append(Script(attempt, as_variables(syncer=_ADDRESS, learner_id=learner_id, epochs=epochs)))
+        return self.scripts[-1]
+
+    def wait_until(self, condition: Callable[[], object]) -> bool:
+        """Return True once the condition holds, or False if no script has taken a step for too long."""
+        patience_seconds = 60 + 40 * self.scenario.step_seconds
+        num_seen, seen_at = 0, scheduler.now
+        while not condition() and scheduler.now < seen_at + patience_seconds:
+            scheduler.sleep(self.scenario.step_seconds * scheduler.rng.random())
+            num_steps = len(self.steps) + sum(script.attempt.num_idle_steps for script in self.scripts)
+            if num_steps > num_seen:
+                num_seen, seen_at = num_steps, scheduler.now
+        return bool(condition())
