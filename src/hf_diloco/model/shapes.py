@@ -52,6 +52,10 @@ def _build(model: str) -> Any:
     try:
         config = transformers.AutoConfig.from_pretrained(model)
     except Exception as error:  # the validators of a configuration raise many types
+        if _needs_own_code(model):
+            raise ConfigError(
+                f"{model!r} cannot be built without running its own code. Pass its parameter count (7B) instead."
+            ) from error
         reason = " ".join(str(error).split("\n\n")[0].split())
         raise ConfigError(
             f"{model!r} is neither a parameter count (135M, 7B) nor a model with a readable config.json: {reason}"
@@ -59,7 +63,32 @@ def _build(model: str) -> Any:
     for name in config.architectures or ():
         if kind := getattr(transformers, name, None):
             return kind(config)
-    return transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
+    return _auto_class(config).from_config(config)
+
+
+def _needs_own_code(model: str) -> bool:
+    try:
+        values, _ = transformers.PreTrainedConfig.get_config_dict(model, local_files_only=True)
+        return "auto_map" in values and values.get("model_type") not in transformers.CONFIG_MAPPING
+    except (OSError, TypeError, ValueError):
+        return False
+
+
+def _auto_class(config: Any) -> Any:
+    """Choose the class for a configuration that names none, such as one that was saved before pre-training."""
+    kind = type(config)
+    # The first three kinds often have a causal class too, but that is only their decoder.
+    if kind in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
+        return transformers.AutoModelForImageTextToText
+    if config.is_encoder_decoder and kind in transformers.MODEL_FOR_SPEECH_SEQ_2_SEQ_MAPPING:
+        return transformers.AutoModelForSpeechSeq2Seq
+    if config.is_encoder_decoder and kind in transformers.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING:
+        return transformers.AutoModelForSeq2SeqLM
+    if kind in transformers.MODEL_FOR_CAUSAL_LM_MAPPING or "AutoModelForCausalLM" in getattr(config, "auto_map", ()):
+        return transformers.AutoModelForCausalLM
+    if kind in transformers.MODEL_FOR_MASKED_LM_MAPPING:
+        return transformers.AutoModelForMaskedLM
+    return transformers.AutoModel
 
 
 def _with_adapters(model: Any, rank: int) -> Any:

@@ -152,7 +152,7 @@ def _write_part(part: ModelPart, all_shapes: Shapes, read: Callable[[str], Tenso
     if is_pretrained and (config := _read_config(directory)):
         (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
         try:
-            skeleton = _skeleton(config)
+            skeleton = _skeleton(_model_class(config), directory / "config.json")
             aliases = _match_skeleton(shapes, skeleton)
         except _UnknownArchitectureError as error:
             skeleton = None
@@ -228,14 +228,15 @@ def _model_class(config: dict[str, Any]) -> Any:
     return model_class
 
 
-def _skeleton(config: dict[str, Any]) -> Any:
-    """Instantiate the model from ``config`` on the meta device."""
+def _skeleton(model_class: Any, config_file: Path) -> Any:
+    """Instantiate a model on the meta device."""
     import torch
 
-    model_class = _model_class(config)
     try:
+        # Transformers has its own encoding for infinite values, which it only decodes when it reads a file.
+        config = model_class.config_class.from_json_file(config_file)
         with torch.device("meta"):
-            skeleton = model_class(model_class.config_class.from_dict(config))
+            skeleton = model_class(config)
         skeleton.tie_weights()  # some Transformers releases skip this on the meta device
         return skeleton
     except Exception as error:  # model code can raise anything, and the weights must still be saved
