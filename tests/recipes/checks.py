@@ -74,7 +74,12 @@ class Comparison:
             yield f"too few examples: the model has {self}"
         elif count(self._merged) > self._max_examples + self._tolerance:
             yield f"too many examples: the model has {self}"
-        elif self._recipe.num_epochs:
+        elif self._scenario.event != "lost_run":
+            yield from self._check_coverage()
+
+    def _check_coverage(self) -> Iterator[str]:
+        """Check which examples were trained. A learner's checkpoint only knows how many, so a lost run is exempt."""
+        if self._recipe.num_epochs:
             missing = _examples(self._alone.steps) - _examples(self._partly_merged)
             if missing.total() > self._tolerance:
                 yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
