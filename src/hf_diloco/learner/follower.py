@@ -49,6 +49,11 @@ class Follower(Rank):
         """Wait until rank 0 receives more data. Return False if training ends first."""
         return self._follow() is Control.DONE
 
+    def merge_epochs(self, num_epochs: int) -> bool:
+        """Wait with rank 0 until these epochs are merged. Return whether the global model was loaded."""
+        self._follow()
+        return self._end_drain()
+
     def _wait_for_end(self) -> bool:
         return self._follow() is Control.DONE
 

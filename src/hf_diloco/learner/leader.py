@@ -34,6 +34,7 @@ from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
+from hf_diloco.learner.possible_end import MergeWait
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
@@ -64,7 +65,7 @@ class Leader(Rank):
 
     All methods run in the training thread, and slow work is offloaded to :class:`~hf_diloco.learner.exchange.Exchange`.
     If the connection is lost, training continues and the unmerged progress is kept. Only ``join``, ``wait_for_data``,
-    ``finish``, ``drain``, ``leave`` and the last ``step`` of a run by tokens block on the network.
+    ``merge_epochs``, ``finish``, ``drain``, ``leave`` and the last ``step`` of a run by tokens block on the network.
 
     Args:
         parameters: The parameters of the model being trained.
@@ -298,6 +299,17 @@ class Leader(Rank):
         return self._wait_for_work(
             self.data.poll, "the other learners to finish their data", "the syncer to lease data"
         )
+
+    def merge_epochs(self, num_epochs: int) -> bool:
+        """Wait until all learners' steps of these epochs are merged. Return whether the global model was loaded."""
+        self._flush()
+        wait = MergeWait(self._exchange, num_epochs)
+        # A replay has applied the recorded merges at the last step.
+        is_replay = self.data.cursor.plan.script is not None
+        awaited = f"the merges of epoch {num_epochs}, which may be the script's last (--epochs avoids this wait)"
+        is_over = self._wait_for_work(lambda: (is_replay or wait.is_over()) and self._ranks.is_idle, awaited, awaited)
+        loads_global = is_over and wait.is_settled
+        return self._end_drain(may_depart=loads_global, loads_global=loads_global)
 
     def _wait_for_end(self) -> bool:
         progress = self._exchange.progress

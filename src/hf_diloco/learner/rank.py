@@ -58,6 +58,8 @@ class Rank(ABC):
         self.clock = Clock()
         self.flush_count: Callable[[], Count] = Count  # returns the steps not yet passed to `step`
         self.has_failed = False  # all ranks know that the exchange with the syncer has ended with an error
+        # The script is about to reach its last step, so it trains on although the run has enough examples.
+        self.completes_own_steps = False
         self._parameters = parameters
         self._plugin = plugin
         self._ranks = ranks
@@ -117,7 +119,8 @@ class Rank(ABC):
 
     @property
     def _expects_end(self) -> bool:
-        return self.global_step < self.total_steps and self.schedule.expects_end(ends_by_progress=self.ends_by_progress)
+        ends_by_progress = self.ends_by_progress and not self.completes_own_steps
+        return self.global_step < self.total_steps and self.schedule.expects_end(ends_by_progress=ends_by_progress)
 
     def _continues(self) -> bool:
         """Return whether the run has a step left. The learner only estimates the tokens, so the syncer decides."""

@@ -309,6 +309,14 @@ class WholeSteps:
 
 
 @dataclass(frozen=True, kw_only=True)
+class MayEnd:
+    """Asks for all steps to be merged, because the script may end after this epoch. Repeated until it is answered."""
+
+    num_epochs: int
+    is_settled: bool  # The learner has no unmerged steps.
+
+
+@dataclass(frozen=True, kw_only=True)
 class ScheduleApplied:
     """Acknowledges a :class:`SetSchedule`, and reports when it took effect, so that a replay can repeat it."""
 
@@ -532,6 +540,13 @@ class DataLease:
 
 
 @dataclass(frozen=True, kw_only=True)
+class AllMerged:
+    """Answers :class:`MayEnd` with the versions to wait for. There are none for a learner whose work is not wanted."""
+
+    versions: tuple[Version, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Evaluate:
     """Requests an evaluation of the global model at the learner's next step boundary."""
 
@@ -682,7 +697,7 @@ Message = (
     | SetSchedule | ScheduleApplied | WholeSteps | TrainedExamples | OfferBase | Probe
     | Welcome | SendValues | SendProbes | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
     | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
-    | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying
+    | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying | MayEnd | AllMerged
 )  # fmt: skip
 
 

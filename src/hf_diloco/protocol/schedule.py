@@ -37,11 +37,13 @@ class StepSpec(NamedTuple):
         num_examples: The examples of a step over all ranks, or 0 if that is unknown.
         num_parts: The batches that it accumulates, or 1 if none of them can be left out.
         is_scalable: Whether the optimizer may be scaled with the combined batch.
+        takes_all_steps: Whether the script runs to its own last step, however soon the recipe's examples are trained.
     """
 
     num_examples: int = 0
     num_parts: int = 1
     is_scalable: bool = False
+    takes_all_steps: bool = False
 
 
 class Schedule(NamedTuple):
@@ -64,6 +66,7 @@ class Schedule(NamedTuple):
     momentum_power: float = 1.0
     recipe_steps: float = 0.0  # The recipe would take this many steps for the whole run. It is 0 if unknown.
     stands_by: float = 0.0  # With 1, the learner takes no more steps unless a later schedule needs it again.
+    surplus_steps: float = 0.0  # The examples of this many steps of the recipe are trained beyond `progress`.
 
     def mean_part(self, count: int) -> float:
         """Return how many of the batches or examples of its script's step the learner trains on average."""

@@ -24,6 +24,7 @@ from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
+from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.warning import Warn
@@ -134,6 +135,7 @@ class RunCoordinator:
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
+        self.possible_end = PossibleEnd(self.rounds.members, run_spec.num_epochs)
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self.progress: SharedProgress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
@@ -313,6 +315,10 @@ class RunCoordinator:
                 self.progress.acknowledge(learner_id, message)
             case ms.WholeSteps() if self.progress.recipe is not None:
                 self.progress.recipe.keep_whole(learner_id)
+            case ms.MayEnd():
+                self._handle(learner_id, message)
+                for answer in self.possible_end.answer(learner_id, message, self.rounds.current, self.data.progress()):
+                    self._links.send(*answer)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
                 self._handle(learner_id, self.progress.take_data_report(learner_id, message))
@@ -608,6 +614,8 @@ class RunCoordinator:
             for member in self.rounds.members.connected():
                 self.ledger.account(member.learner_id).record_end(member.standing)
             self.ledger.end()
+            if num_epochs := self.possible_end.epochs_reached(self.data.progress()):
+                self.data.end_after(num_epochs)
             self.progress.end(self.checkpointer.latest_step())
             self.progress.tell_latecomers()
             self.data.warn_if_unread()

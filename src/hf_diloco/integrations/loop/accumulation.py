@@ -8,9 +8,10 @@ from typing import Any
 
 from accelerate.utils import DistributedType
 
+from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 
 
 def loop_step(accelerator: Any, dataloader: Any) -> StepSpec:
@@ -30,17 +31,27 @@ def loop_step(accelerator: Any, dataloader: Any) -> StepSpec:
 class DividedAccumulation:
     """Makes ``accelerator.accumulate`` end each step after the learner's share of the batches.
 
-    The accelerator's count of batches starts ahead, so the script still sees its own ``gradient_accumulation_steps``.
-    A loop that decides by itself when to step keeps its whole steps, and the syncer is told so.
+    The accelerator's count of batches starts ahead or is held back, so the script still sees its own
+    ``gradient_accumulation_steps``. A loop that decides by itself when to step keeps its whole steps, and the syncer is
+    told so.
+
+    Attributes:
+        is_divisible: Whether the loop has so far ended its steps when the accelerator did.
+        num_spare_batches: The batches that the loop has left out. Only these can make a step longer than the script's,
+            so a single learner trains as it would alone, and no loop needs more passes than it has planned.
     """
 
-    def __init__(self, accelerator: Any, optimizer: Any, member: Membership, hooks: Hooks) -> None:
+    def __init__(self, accelerator: Any, optimizer: Any, member: Membership, budget: StepBudget, hooks: Hooks) -> None:
+        self.is_divisible = True
+        self.num_spare_batches = 0
         self._accelerator = accelerator
         self._optimizer = optimizer
         self._member = member
-        self._is_divisible = True
+        self._budget = budget
+        self._counter = BatchCounter()
         self._is_step_due = False
-        self._num_left_out = 0
+        self._num_left_out = self._num_added = 0
+        self._loss_factor = 1.0
         hooks.override(accelerator, "accumulate", self._accumulate)
 
     def after_optimizer_step(self) -> None:
@@ -48,6 +59,10 @@ class DividedAccumulation:
         if not self._is_step_due:
             self._keep_whole()
         self._is_step_due = False
+
+    def scaled(self, loss: Any) -> Any:
+        """Return the loss to pass to ``accelerator.backward``, which divides it by the script's number of batches."""
+        return loss if self._loss_factor == 1 else loss * self._loss_factor
 
     @contextmanager
     def _accumulate(self, accumulate: Callable[..., Any], *models: Any) -> Iterator[None]:
@@ -57,25 +72,38 @@ class DividedAccumulation:
             # The loop has ignored the early end of its step, so the accelerator returns to the loop's count.
             accelerator.step = (accelerator.step - self._num_left_out) % num_batches
             self._keep_whole()
-        if self._is_divisible and accelerator.step % num_batches == 0:
-            self._num_left_out = num_batches - self._member.learner.schedule.part_of(num_batches)
+        if self.is_divisible and accelerator.step % num_batches == 0:
+            self._plan_step(num_batches)
             accelerator.step += self._num_left_out
+        elif self._num_added:
+            accelerator.step -= 1
+            self._num_added -= 1
+            self.num_spare_batches -= 1
         with accumulate(*models):
             self._is_step_due = accelerator.sync_gradients
             yield
 
-    def scaled(self, loss: Any) -> Any:
-        """Return the loss to pass to ``accelerator.backward``, which divides it by the script's number of batches."""
-        num_batches = self._accelerator.gradient_accumulation_steps
-        return loss * (num_batches / (num_batches - self._num_left_out)) if self._num_left_out else loss
+    def _plan_step(self, num_batches: int) -> None:
+        share = min(self._wanted_share(), 1 + self.num_spare_batches / num_batches)
+        schedule = self._member.learner.schedule._replace(batch_share=share)
+        count = self._counter.take(schedule, num_batches)
+        self._num_left_out = max(num_batches - count, 0)
+        self._num_added = max(count - num_batches, 0)
+        self.num_spare_batches += self._num_left_out
+        # With the mean, a batch counts the same in steps of different sizes.
+        self._loss_factor = num_batches / schedule.mean_part(num_batches)
 
-    def end_step_with_next_batch(self) -> None:
-        """Make the next step as short as possible. This is for the discarded steps after the end of the run."""
-        if self._is_divisible:
-            self._accelerator.step = self._accelerator.gradient_accumulation_steps - 1
+    def _wanted_share(self) -> float:
+        feed, schedule = self._member.feed, self._member.learner.schedule
+        if feed is None:
+            return schedule.batch_share
+        if self._member.is_by_epochs:
+            return self._budget.share_by_epochs(schedule, feed.latest_progress / feed.spec.limit)
+        return self._budget.share_by_steps(schedule) if self._member.learner.recipe_steps else schedule.batch_share
 
     def _keep_whole(self) -> None:
-        if self._is_divisible:
-            self._is_divisible = False
-            self._num_left_out = 0
+        if self.is_divisible:
+            self.is_divisible = False
+            self._num_left_out = self._num_added = self.num_spare_batches = 0
+            self._loss_factor = 1.0
             self._member.learner.report_whole_steps()

@@ -35,6 +35,7 @@ class Contract:
         planned_passes: The number of passes over the dataloader that these steps take, or 0 for a stream.
         is_inferred: Whether the length of the run was taken from the scheduler.
         starts_with_run: Whether the script's first pass is the first epoch of a run by epochs.
+        may_end_after: The script's epochs if its scheduler counts batches, or None if that reading is ruled out.
         is_broken: Whether the loop was stopped because of a rule.
     """
 
@@ -46,12 +47,12 @@ class Contract:
         self._schedule = schedule
         self._scheduled = scheduled
         self._per_epoch = steps_per_epoch(setup.accelerator, setup.dataloader) or math.inf
-        own_steps = setup.length.total_steps if member.is_by_epochs or member.learner.total_tokens else None
-        self.planned_updates = own_steps or member.learner.recipe_steps or member.learner.total_steps or 1
+        self.planned_updates = session.budget.num_steps
         self.planned_passes = math.ceil(self.planned_updates / self._per_epoch)
         matches_scheduler = setup.length.is_inferred and self.planned_updates == setup.length.total_steps
         self.is_inferred = matches_scheduler and not member.learner.has_explicit_steps
         self.starts_with_run = member.is_by_epochs and loaded is None and not member.learner.global_step
+        self.may_end_after = setup.length.epochs_by_batches if self.is_inferred and member.is_by_epochs else None
         # A learner that rejoins takes the run's position, whatever it has restored. So does a run by steps.
         is_first = member.learner.global_step == (loaded or {}).get("global_step", 0)
         sets_position = is_first and (loaded is None or (member.is_by_epochs and "seed" not in loaded))
@@ -68,15 +69,6 @@ class Contract:
         length = self._session.setup.length
         if not (self.is_inferred and self.starts_with_run):
             return
-        if length.epochs_by_batches:
-            doubt = (
-                f"the scheduler's length means `--epochs {length.num_epochs}` if it counts optimizer steps, but "
-                f"`--epochs {length.epochs_by_batches}` if it counts batches."
-            )
-            if self._session.member.has_peers():
-                self._reject(f"{doubt} Start a new run with the length of the script's loop. {SET_LENGTH}")
-            if self._session.setup.accelerator.is_main_process:
-                say(f"{doubt} If it counts batches, start a new run with that option before you add learners.")
         # With a recipe, the learners share steps as they share epochs.
         if length.may_be_steps and not self._session.member.learner.has_recipe and self._session.member.has_peers():
             self._reject(

@@ -69,6 +69,11 @@ class LoopData:
         return self._feed.is_at_break and not self._returned
 
     @property
+    def epoch(self) -> int:
+        """The index of the epoch that the latest pass has read."""
+        return self._epoch
+
+    @property
     def resume_epoch(self) -> int:
         """The latest epoch at which the script could resume from a checkpoint saved now."""
         return max(self._epoch + (self.counts_passes and not self._is_in_pass), self._feed.next_epoch)

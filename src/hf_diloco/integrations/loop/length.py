@@ -8,7 +8,8 @@ Any other number makes a run of that many steps.
 The number can have other readings: a budget of steps may be a whole number of passes by chance, and many diffusers
 scripts count batches instead of optimizer steps. If an option of the script, such as `--max_train_steps` or
 `--num_epochs`, has the value of one of these readings, that reading is used. Otherwise, a new run with several learners
-asks for the length.
+asks whether steps or epochs are meant. Whether the script counts batches shows only when it ends, so the learners load
+the global model after the epoch that would then be the last.
 
 The length (`T_max` or `total_iters`) of PyTorch's `CosineAnnealingLR`, `PolynomialLR`, or a `LinearLR` that decays
 to 0, could mean steps or epochs. hf-diloco therefore uses that length only if it equals the number of steps in a

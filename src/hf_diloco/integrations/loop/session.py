@@ -20,6 +20,7 @@ from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.accumulation import DividedAccumulation, loop_step
+from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.loop.data import LoopData
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
@@ -43,6 +44,7 @@ class LoopSetup:
     dataloader: Any
     length: Length
     distributes: bool = False
+    takes_all_steps: bool = False  # The script does not ask whether the run has ended, and its caller counts its steps.
     scheduler: Any = None
     steps_scheduler: bool = True  # False if `LoopSchedule` does
     phases: tuple[int, int] = (0, 0)  # the steps of the warm-up and of the final decay, if they are fixed
@@ -61,6 +63,7 @@ class LoopSession:
 
     Attributes:
         num_pending: The number of optimizer steps since the last call to :meth:`step`.
+        budget: The steps that the script counts.
     """
 
     def __init__(self, setup: LoopSetup, state: dict[str, int]) -> None:
@@ -71,7 +74,7 @@ class LoopSession:
         self._loss = LateLoss()
         self._hooks = Hooks()
         self.accumulation: DividedAccumulation | None = None
-        step = loop_step(setup.accelerator, setup.dataloader)
+        step = loop_step(setup.accelerator, setup.dataloader)._replace(takes_all_steps=setup.takes_all_steps)
         member = self.member = Membership(
             extract_model_from_parallel(setup.model, keep_torch_compile=False),
             setup.plugin,
@@ -93,6 +96,7 @@ class LoopSession:
             own_epoch=lambda: getattr(setup.dataloader, "iteration", 0),
         )
         member.join()
+        self.budget = StepBudget(self._planned_steps(), state.get("num_updates", 0))
         evaluate = setup.evaluate
         member.shutdown.evaluate = evaluate and (lambda: (value := evaluate(), value))
         try:
@@ -106,7 +110,10 @@ class LoopSession:
             if setup.accelerator is not None:
                 self._hooks.callback(around_steps(inner_optimizer(setup.optimizer), after=self._count_update))
             if member.learner.has_recipe and step.num_parts > 1:
-                self.accumulation = DividedAccumulation(setup.accelerator, setup.optimizer, member, self._hooks)
+                self.accumulation = DividedAccumulation(
+                    setup.accelerator, setup.optimizer, member, self.budget, self._hooks
+                )
+                self.accumulation.num_spare_batches = state.get("num_spare_batches", 0)
         except BaseException:
             member.end()
             raise
@@ -124,7 +131,10 @@ class LoopSession:
         """Return the data seed, the data position and the global step, for checkpointing."""
         epoch = {"epoch": self.data.resume_epoch} if self.data else {}
         position = checkpoint_position(self.member) if is_saving else run_position(self.member)
-        return {**self._order, **position, **epoch}
+        state = {**self._order, **position, **epoch}
+        if self.accumulation is not None:
+            state.update(num_updates=self.budget.num_taken, num_spare_batches=self.accumulation.num_spare_batches)
+        return state
 
     def scaled(self, loss: Any) -> Any:
         """Return the loss to pass to ``accelerator.backward``."""
@@ -144,6 +154,10 @@ class LoopSession:
         at_update = setup.accelerator is None or setup.accelerator.sync_gradients
         if not num_updates and at_update and getattr(setup.optimizer, "step_was_skipped", False):
             member.step(was_skipped=True)
+        if not setup.takes_all_steps:
+            self.budget.num_taken += num_updates
+        elif member.learner.recipe_steps:
+            member.learner.completes_own_steps = self.budget.is_nearly_spent
         with saving_on_failure(member, setup.save_checkpoint):
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         member.evaluate(member.shutdown.evaluate)
@@ -183,6 +197,11 @@ class LoopSession:
         self.is_open = False
         self._hooks.close()
         self.member.end()
+
+    def _planned_steps(self) -> int:
+        learner = self.member.learner
+        own_steps = self.setup.length.total_steps if self.member.is_by_epochs or learner.total_tokens else None
+        return own_steps or learner.recipe_steps or learner.total_steps or 1
 
     def _source(self, group: ProcessGroup | None) -> Source:
         setup = self.setup

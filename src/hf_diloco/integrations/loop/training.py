@@ -53,7 +53,6 @@ class AttachedTraining:
         options: Additional keyword arguments passed to ``LoopSetup``.
 
     Attributes:
-        num_updates: The number of optimizer steps that the script has taken, including those before it resumed.
         session: The connection to the run.
         contract: The plan of the run, and the rules that the loop must keep.
         has_stepped: Whether the script has trained since it joined the run.
@@ -92,6 +91,7 @@ class AttachedTraining:
             dataloader=dataloader,
             length=scheduled if given == Length() else given,
             distributes=wants_distribution(distribute_data),
+            takes_all_steps=True,
             scheduler=scheduler,
             steps_scheduler=False,
             phases=fixed_phases(scheduler, plugin),
@@ -111,7 +111,7 @@ class AttachedTraining:
         self.model = model
         self.dataloader = dataloader
         self.num_ranks = accelerator.num_processes
-        self.num_updates = (loaded or {}).get("num_updates", 0) + num_updates
+        session.budget.num_taken += num_updates
         self._hooks = Hooks()
         self.outputs = LoopOutputs(accelerator, plugin.learner_id, self._result, self._hooks)
         self._accelerator = accelerator
@@ -119,7 +119,7 @@ class AttachedTraining:
         self._schedule = LoopSchedule(schedulers, member, accelerator)
         self.contract = Contract(session, self._schedule, scheduled, loaded)
         self._after_run: AfterRun | None = None
-        self._counts_recipe_steps = spans_run and member.learner.recipe_steps == scheduled.total_steps
+        self._is_at_possible_end = False  # The model has not trained since it loaded the global parameters.
         self._probe = CorrectionProbe(model)
         self._holds_step = self._watches_state_dict = False
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
@@ -155,6 +155,11 @@ class AttachedTraining:
     def is_open(self) -> bool:
         """Whether the learner is connected."""
         return self.session.is_open
+
+    @property
+    def num_updates(self) -> int:
+        """The number of optimizer steps that the script has taken, including those before it resumed."""
+        return self.session.budget.num_taken
 
     @property
     def num_untrained(self) -> int:
@@ -200,26 +205,16 @@ class AttachedTraining:
                     break
         if self.is_open and self.session.member.has_ended:
             self._finish()
-        if self._after_run and self._counts_recipe_steps and not self._is_past_plan:
-            yield from self._batches_until_last_step(islice(own_batches(), number, None))
-            return
+        if self.is_open and data and not data.num_untrained and data.epoch + 1 == self.contract.may_end_after:
+            # This cannot wait for a save, which may be unseen, on one rank, or of weights that were copied before.
+            self._is_at_possible_end = self.member.learner.merge_epochs(data.epoch + 1)
+            self.session.exit_if_preempted()
         num_extra_passes = self._num_passes - self.contract.planned_passes
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         if self._after_run and not number and (num_extra_passes > 0 or not self.contract.starts_with_run):
             for batch in self._after_run.batches(own_batches, num_extra_passes):
                 self._schedule.follow()  # a finite scheduler raises if it is stepped past its end
                 yield batch
-
-    def _batches_until_last_step(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Let a script count the steps that other learners have trained, because it may save at its last one."""
-        for batch in batches:
-            self._schedule.follow()
-            if self.session.accumulation is not None:
-                self.session.accumulation.end_step_with_next_batch()
-            yield batch
-            if self._is_past_plan:
-                self.dataloader.end()
-                return
 
     def backward(self, backward: Callable[[], Any], loss: Any) -> Any:
         """Run the script's backward pass and record its loss."""
@@ -271,6 +266,10 @@ class AttachedTraining:
             )
         finally:
             self.session.close()
+        if self._is_at_possible_end:
+            remedy = f"To plan the run for that length, pass --epochs {self.contract.may_end_after} next time."
+            say(f"the script has ended with the global model after epoch {self.contract.may_end_after}. {remedy}")
+            return
         self.outputs.guard.training_stopped()
         if self.contract.is_broken:  # the user has been given another remedy
             return
@@ -285,11 +284,23 @@ class AttachedTraining:
         if self._after_run is None:
             return
         self._after_run.after_script()
-        if self._saved_after and self._accelerator.is_main_process:
+        if not self._accelerator.is_main_process:
+            return
+        if self._saved_after:
             say(
                 f"the script's last known save was after {self._saved_after} of its {self._num_trained} steps, before "
                 "the final merges. The final model is in RUN_DIR/model."
             )
+        elif self.member.learner.recipe_steps and not self._after_run.has_saved and self._may_have_missed_last_step():
+            say(
+                "the script has ended, and no save of its model was seen. If it saves only at its last step, the run "
+                "was complete before this learner got there. The final model is in RUN_DIR/model."
+            )
+
+    def _may_have_missed_last_step(self) -> bool:
+        # A script that derives its step from the number of batches falls behind when its steps are divided.
+        accumulation = self.session.accumulation
+        return not self._is_past_plan or (accumulation is not None and accumulation.num_spare_batches > 0)
 
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
@@ -317,14 +328,22 @@ class AttachedTraining:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
         print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)
+        if member.learner.recipe_steps:
+            is_divided = self.session.accumulation is not None and self.session.data is not None
+            num_parts = self._accelerator.gradient_accumulation_steps if is_divided else 1
+            say(
+                f"this loop takes all of its {self.contract.planned_updates} steps, so learners beyond {num_parts} per "
+                "learner of the recipe add examples instead of saving time. To finish sooner, let the script count "
+                "epochs and pass --epochs, or accumulate more and smaller batches with accelerator.accumulate."
+            )
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.contract.check_step(self._num_passes, self._reading)
         with self._inside():
             result = step(*args, **kwargs)
         session = self.session
-        self.num_updates += self._accelerator.sync_gradients
-        counts_steps = self._counts_recipe_steps or self._num_passes > self.contract.planned_passes
+        session.budget.num_taken += self._accelerator.sync_gradients
+        counts_steps = self._num_passes > self.contract.planned_passes
         if self._after_run and self._accelerator.sync_gradients and counts_steps:
             self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
         if not self.is_open:
@@ -356,6 +375,7 @@ class AttachedTraining:
 
     def _mark_trained(self) -> None:
         self._has_trained = True
+        self._is_at_possible_end = False
         if self.session.data is not None:
             self.session.data.mark_trained()
 
@@ -372,7 +392,7 @@ class AttachedTraining:
             self.member.count_unless_seen(self._batch)
         loss = self._loss_of_update() if is_update else None
         if is_update:
-            self._num_unscheduled = self._num_batches
+            self._num_unscheduled = self._as_scripted(self._num_batches)
         if is_update or getattr(session.setup.optimizer, "step_was_skipped", False):
             self._num_batches = 0
             self._losses.clear()
@@ -388,8 +408,15 @@ class AttachedTraining:
         if not self._losses:
             return None
         num_batches = len(self._losses)
-        divisor = max(num_batches // int(self._accelerator.gradient_accumulation_steps), self._schedule.accumulation)
-        return sum(self._losses.values()) * divisor / num_batches
+        by_hand = self._as_scripted(num_batches) // int(self._accelerator.gradient_accumulation_steps)
+        return sum(self._losses.values()) * max(by_hand, self._schedule.accumulation) / num_batches
+
+    def _as_scripted(self, num_batches: int) -> int:
+        """Return an update's batches without those added to catch up, which would look like accumulation by hand."""
+        accumulation = self.session.accumulation
+        if accumulation is None or not accumulation.is_divisible:
+            return num_batches
+        return min(num_batches, int(self._accelerator.gradient_accumulation_steps))
 
     def _finish(self) -> None:
         try:

@@ -53,6 +53,9 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
+_HOW_TO_CONTINUE = (
+    "To train the rest, start the script as a new learner without its checkpoint, or extend the run if it has ended."
+)
 _IN_SHUTDOWN = ("finish", "leave", "drain", "depart", "keep_global", "abandons_step", "abandons_evaluation")
 
 # A script that neither `launch` nor `join` has started prepares its data between this import and joining.
@@ -365,11 +368,12 @@ class Membership:
 
     def _describe_early_end(self) -> str | None:
         learner = self.learner
-        if self.is_by_epochs:
+        if self.feed is not None and self.is_by_epochs:
+            num_missing = (self.feed.spec.limit - self.feed.latest_progress) // self.feed.spec.num_copies
             return (
-                f"The training loop of learner {learner.learner_id} ended before the run had trained its epochs. It "
-                "waits for the other learners. Put the whole epoch loop inside the `with DiLoCo(...)` block, or call "
-                "diloco.leave() to exit without waiting."
+                f"Learner {learner.learner_id} ran out of epochs or steps while the run had {num_missing:,} examples "
+                f"left. It waits for the other learners. {_HOW_TO_CONTINUE} If the script has a `with DiLoCo(...)` "
+                "block, put the whole epoch loop inside it, or call diloco.leave() to exit without waiting."
             )
         if learner.total_tokens:
             progress = learner.schedule.progress
@@ -377,8 +381,8 @@ class Membership:
             remedy = "To train all tokens, raise the script's number of steps."
         elif learner.recipe_steps:
             progress = learner.schedule.progress
-            position = f"{progress:.0%} of the recipe's steps"
-            remedy = "If the run ends early, resume it, or set its length in epochs."
+            position = f"{round(progress * learner.recipe_steps):,} of the recipe's {learner.recipe_steps:,} steps"
+            remedy = _HOW_TO_CONTINUE
         else:
             progress = learner.global_step / learner.total_steps if learner.total_steps else 1.0
             position = f"step {learner.global_step} of {learner.total_steps}"

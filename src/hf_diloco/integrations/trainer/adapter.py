@@ -156,7 +156,6 @@ class TrainerAdapter:
         # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
         state.max_steps += max(state.global_step - member.learner.global_step, 0)
         self._order_data(member, dataloader)
-        self._loss = RecentLoss(trainer, self._hooks)
         if member.feed is not None:
             self._data = TrainerData(trainer, member, self._hooks, ends_epochs=bool(self._num_epochs))
             self._epochs = RunEpochs(trainer, member, self._hooks)
@@ -164,6 +163,8 @@ class TrainerAdapter:
             self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         else:
             end_epochs_together(trainer, dataloader, member, self._hooks)
+        # This follows `TrainerData`, so that it sees the loss of a divided step after its correction.
+        self._loss = RecentLoss(trainer, self._hooks)
         self.clipping = TrainerClipping(trainer, member.learner, self._hooks)  # last, so that it sees empty batches
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))

@@ -20,10 +20,11 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
-from hf_diloco.integrations.trainer.accumulation import TokenWeights
+from hf_diloco.integrations.trainer.accumulation import DividedLoss
 from hf_diloco.integrations.trainer.checkpoints import saved_position
 from hf_diloco.integrations.trainer.length import trainer_phases
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
+from hf_diloco.protocol.schedule import BatchCounter
 
 
 def trainer_source(trainer: Trainer, dataloader: Any, group: dist.ProcessGroup | None = None) -> Source:
@@ -98,14 +99,17 @@ class TrainerData:
         self._ends_epochs = ends_epochs
         self._epoch = self._feed.next_epoch
         self._num_batches = 0
-        self._token_weights = TokenWeights()
+        self._batch_counter = BatchCounter()
+        self._loss = DividedLoss(trainer, hooks) if member.learner.has_recipe else None
         self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
         hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         hooks.override(trainer, "training_step", self._training_step)
         if member.is_by_epochs:
-            self._estimate_max_steps(trainer.state, self._feed.step_size * self._feed.num_readers)
+            examples_per_step = self._feed.step_size * self._feed.num_readers
+            self._estimate_max_steps(trainer.state, examples_per_step)
             state: Any = trainer.state
-            state.compute_steps(trainer.args, state.max_steps)  # intervals given as fractions
+            # Intervals that are given as fractions refer to the whole run, also for a learner that joins late.
+            state.compute_steps(trainer.args, max(math.ceil(self._feed.spec.limit / examples_per_step), 2))
 
     def after_step(self, state: TrainerState, control: TrainerControl) -> None:
         """Update the Trainer's epoch loop and ``max_steps`` based on how much data the run has consumed."""
@@ -130,7 +134,8 @@ class TrainerData:
         schedule = self._member.learner.schedule
         num_wanted = num_batches
         if schedule.batch_share < 1:
-            num_wanted = min(schedule.part_of(self._trainer.args.gradient_accumulation_steps), num_batches)
+            accumulation = self._trainer.args.gradient_accumulation_steps
+            num_wanted = min(self._batch_counter.take(schedule, accumulation), num_batches)
         while len(inputs) < num_wanted and not (inputs and self._feed.is_at_break):
             if (batch := self._member.next_batch()) is None:
                 self._trainer.control.should_training_stop = True
@@ -138,19 +143,21 @@ class TrainerData:
             inputs.append(own_part(self._trainer, batch.inputs))
         inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
         self._num_batches = len(inputs)
-        num_items = self._token_weights.divisor(num_items, len(inputs), schedule.batch_share)
+        if self._loss is not None:
+            self._num_batches, num_items = self._loss.begin_step(len(inputs), num_items, schedule.batch_share)
         # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.
         return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
 
     def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        self._trainer.current_gradient_accumulation_steps = self._num_batches
         if isinstance(inputs, _NoBatch):
-            self._trainer.current_gradient_accumulation_steps = self._num_batches
             return torch.zeros((), device=self._trainer.args.device)
         try:
-            return self._token_weights.logged(original(model, inputs, *args, **kwargs))
+            loss = original(model, inputs, *args, **kwargs)
         except Exception as error:
             self._feed.fail(error)
             raise
+        return self._loss.logged(loss) if self._loss else loss
 
 
 def _empty_like(inputs: Any) -> _NoBatch:

@@ -97,6 +97,7 @@ class LinkState:
     last_payload: tuple[float, int] | None = None  # see `Stamp`
     interval_steps: int = 0  # of the last `Ask`
     stay: ms.Stay | ms.Evaluate | None = None  # the last message about the final evaluation on this connection
+    all_merged: ms.AllMerged | None = None  # This is the first answer to `MayEnd`.
 
     @property
     def was_up(self) -> bool:
@@ -357,6 +358,8 @@ class LearnerState:
                     self._fragment(index).reconnect()
             case ms.UpdateRefused():
                 self._on_update_refused(message)
+            case ms.AllMerged() if self.link.all_merged is None:
+                self.link.all_merged = message
             case ms.Stay():
                 self.link.stay = message
             case ms.Evaluate(is_final=True):

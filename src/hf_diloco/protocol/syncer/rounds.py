@@ -318,6 +318,8 @@ class Rounds:
                 member.transition(Event.LACKS_DATA if message.is_waiting else Event.HAS_DATA)
                 if message.is_waiting and not message.is_settled and not member.to_merge:
                     member.begin_delivery(now)  # the clock may not advance, so its merges would never fall due
+            case ms.MayEnd() if member.can_help and not (message.is_settled or member.to_merge):
+                member.begin_delivery(now)
             case ms.Leaving():
                 member.transition(Event.ANNOUNCES_LEAVING)
                 member.begin_delivery(now)

@@ -115,6 +115,7 @@ class Schedules:
             decay_share=run.decay_share,
             num_datasets=run.num_datasets,
             recipe_steps=run.recipe_steps,
+            surplus_steps=run.surplus_steps,
             rate_factor=adaptation.rate_factor * config.lr_scale,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),

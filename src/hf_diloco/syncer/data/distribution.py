@@ -250,6 +250,12 @@ class Distribution:
         """The number of learners that have joined with a dataset."""
         return len(self._ledger.state.readers)
 
+    def end_after(self, num_epochs: int) -> None:
+        """Record that the scripts had only this many epochs, so that later ones do not count as unread."""
+        for data in list(self._ledger.state.datasets.values()):
+            self._ledger.adopt(replace(data, spec=data.spec._replace(num_epochs=num_epochs)))
+        logger.info("[syncer] The scripts have ended after epoch %d, so the run is complete.", num_epochs)
+
     def warn_if_unread(self) -> None:
         """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""
         coverage = self.coverage()
