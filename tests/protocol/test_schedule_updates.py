@@ -3,12 +3,14 @@
 import pytest
 
 from hf_diloco import SyncerConfig
+from hf_diloco.protocol.length import Count, Tokens, WorkDone
 from hf_diloco.protocol.messages import Goodbye, Hello, ScheduleApplied
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.ending import Ending, RunPhase
 from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.schedules import Schedules
+from hf_diloco.protocol.syncer.workload import Workload
 
 pytestmark = pytest.mark.fast
 
@@ -94,7 +96,9 @@ def test_incomplete_run_waits_for_a_learner_that_restarts(share, ends_at):
     members[0].transition(Event.FINISHES)
     members[1].transition(Event.DISCONNECTS)
     members.refresh(0.0)
-    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING, lambda member, now: share)
+    workload = Workload(members)
+    workload.record(Tokens(100), WorkDone(tokens=Count(100 * share)), 10)
+    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING, workload)
     assert not ending.stop_stragglers(0.0)
     assert not ending.begins_to_drain(ends_at - 2)
     assert ending.begins_to_drain(ends_at)
@@ -116,7 +120,7 @@ def test_wait_for_an_absent_learner_depends_on_why_the_other_has_left(goodbye, a
     members[1].transition(Event.DISCONNECTS)
     members[1].absent_since = absent_since
     members.refresh(101.0)
-    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING)
+    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING, Workload(members))
     ending.record_goodbye(Goodbye(reason="", **goodbye), 100.0)
     assert not ending.begins_to_drain(ends_at - 1 if ends_at else 1e9)
     if ends_at:

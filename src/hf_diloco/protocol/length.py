@@ -52,9 +52,13 @@ class Count(NamedTuple):
         """The number that counts towards the length."""
         return min(self.merged + sum(self.pending.values()), self.limit)
 
+    def with_pending(self, pending: Mapping[int, float]) -> Count:
+        """Return the count with new values for some of the learners."""
+        return Count(self.merged, {**self.pending, **pending}, self.limit)
+
     def without(self, learner_ids: Iterable[int]) -> Count:
         """Return the count without what these learners hold."""
-        return self._replace(pending={**self.pending, **dict.fromkeys(learner_ids, 0.0)})
+        return self.with_pending(dict.fromkeys(learner_ids, 0.0))
 
 
 class DataRead(NamedTuple):
@@ -76,12 +80,17 @@ class DataRead(NamedTuple):
 
 
 class WorkDone(NamedTuple):
-    """What a run has trained. Each unit of length reads one of the fields."""
+    """What a run has trained. Each unit of length reads one of the first four fields.
+
+    Attributes:
+        step_examples: By learner, the examples of one of its steps, if the length depends on them.
+    """
 
     global_step: int = 0
     tokens: Count = Count()
     examples: Count = Count()
     data: DataRead = DataRead()
+    step_examples: Mapping[int, float] = {}
 
 
 @dataclass(frozen=True)

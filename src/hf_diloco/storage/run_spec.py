@@ -13,12 +13,12 @@ from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
+from hf_diloco.protocol.length import Epochs, RecipeSteps, RunLength, Steps, Tokens, Unit
 from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.protocol.syncer.flow import min_num_fragments
 from hf_diloco.storage import events
-from hf_diloco.storage.run_length import RunLength, Unit
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 _OPTIONAL = ("training_key", "estimated_steps", "decay_share", "reported_tokens", "reported_recipe_steps")
@@ -95,14 +95,15 @@ class RunSpec:
     def length(self) -> RunLength:
         """The number of tokens, epochs or steps that the run trains."""
         if self.config.total_tokens:
-            return RunLength(Unit.TOKENS, self.config.total_tokens)
+            return Tokens(self.config.total_tokens)
         if self.num_epochs:
-            return RunLength(Unit.EPOCHS, self.num_epochs)
+            return Epochs(self.num_epochs)
         # Learners that count the epochs of their own shards share the work already.
         counts_own_epochs = self.hello.steps_from_epochs and self.hello.data is None
         if self.config.recipe_learners and self.config.total_steps and not counts_own_epochs:
-            return RunLength(Unit.RECIPE_STEPS, self.config.total_steps)
-        return RunLength(Unit.STEPS, self.last_step)
+            batch_size = self.config.recipe_learners * (self.hello.step.num_examples or 1)
+            return RecipeSteps(self.config.total_steps, batch_size, self.hello.resumed_at)
+        return Steps(self.last_step)
 
     def recipe_steps_after(self, num_tokens: float) -> float | None:
         """Return the recipe's step once the run has trained ``num_tokens``, or None if no report tells that yet."""
@@ -118,7 +119,7 @@ class RunSpec:
 
     def with_length(self, amount: float, *, is_explicit: bool = False) -> RunSpec:
         """Return this run with another length in the same unit. Explicit steps override the learners' own epochs."""
-        unit, previous = self.length
+        unit, previous = self.length.unit, self.length.amount
         resized = dataclasses.replace(self, decay_share=0.0)
         if unit.follows_tokens:
             resized.estimated_steps = math.ceil(self.last_step * max(amount / previous, 1))

@@ -51,7 +51,6 @@ from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.progress import SharedProgress
-from hf_diloco.syncer.learners.workload import RunWorkload
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
@@ -129,13 +128,11 @@ class RunCoordinator:
             recovered=recovered,
             now=time.monotonic(),
             remote_fragments=self.state.remote,
-            completion=lambda member, now: self.progress.completion(member, now),
-            workload=RunWorkload(run_spec, self.data, lambda: self.progress.measure),
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
-        self.progress: SharedProgress = SharedProgress(
+        self.progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
         self.hangs = self.rounds.hangs
@@ -276,6 +273,7 @@ class RunCoordinator:
         self._constants.forget(learner_id)
         self.progress.forget(learner_id)
         self._shards.close_session(learner_id)
+        self._count_work()
         self._handle(learner_id, goodbye)
         waits_for = self.rounds.waits_for(time.monotonic())
         if waits_for and self.rounds.started:
@@ -362,6 +360,7 @@ class RunCoordinator:
         if has_discarded and self.run_spec.config.on_arrival == "carry":  # `overwrite` discards steps by design
             self.data.rejected(learner_id)
         self._count_tokens(learner_id, message)
+        self._count_work(learner_id)
         self._handle(learner_id, message)
         self._perform(self.progress.review(learner_id, message))
         self.evaluations.request_if_due(self.outer_step)
@@ -395,6 +394,7 @@ class RunCoordinator:
             update, verdict = self._updates.classify(arrived, self.rounds.verdict)
             if verdict is not None:
                 self.data.rejected(arrived.learner_id)
+                self._count_work(arrived.learner_id)
                 if not verdict.resets and self._updates.detector.is_on_probation(arrived.learner_id):
                     self.rounds.repeat_final_round(update.fragment_index)  # no later update would include these steps
             self._handle(arrived.learner_id, update)
@@ -428,6 +428,9 @@ class RunCoordinator:
         member = self.rounds.members.get(learner_id)
         return member is not None and member.connection in LINKED
 
+    def _count_work(self, learner_id: int | None = None) -> None:
+        self.progress.measure.count(time.monotonic(), learner_id)
+
     def _handle(self, learner_id: int, message: ms.Message) -> None:
         self._perform(self.rounds.handle(learner_id, message, time.monotonic()))
 
@@ -438,6 +441,7 @@ class RunCoordinator:
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""
         now = time.monotonic()
+        self._count_work()
         actions = self.rounds.tick(now)
         for learner_id in self.hangs.hung:
             self.data.revoke(learner_id)
@@ -482,6 +486,7 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
+            self._count_work()
             self.checkpointer.record_merge(merge)
             if merge.participants:
                 self.health.record_merge(merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited)
@@ -510,6 +515,7 @@ class RunCoordinator:
                     self._links.drop(action.old_id, reason)  # which empties its queue
                 case RetireLearner():
                     self.ledger.retire(action.learner_id)
+                    self._count_work()
                     self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
                     self._updates.drop()  # now, because a shard that restarts during the save forgets the update

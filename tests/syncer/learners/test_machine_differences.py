@@ -205,7 +205,7 @@ def test_releases_of_trl_share_their_examples(mode, kept):
     older = reader(collator, input_ids=TOKENS, completion_mask=[[1] * len(tokens) for tokens in TOKENS])
     for one, other in ((newer, older), (older, newer)):
         run = Run(one)
-        assert (run.join(1, other), run.join(0, other), run.warnings, run.data.num_datasets) == (None, None, [], 1)
+        assert (run.join(1, other), run.join(0, other), run.warnings, len(run.data.coverage())) == (None, None, [], 1)
         run.join(2, reader(collator, input_ids=TOKENS[::-1]))
         assert "the column 'input_ids' differs" in run.warnings[0]
 
@@ -218,7 +218,7 @@ def test_releases_of_trl_share_their_examples(mode, kept):
 def test_other_examples_are_reported_with_the_way_to_overrule_that(texts):
     run, changed = Run(reader(text=TEXTS)), reader(text=texts, trl="1.5.1")
     refusal = run.join(0, changed)
-    assert (run.join(1, changed), run.data.num_datasets) == (None, 2)
+    assert (run.join(1, changed), len(run.data.coverage())) == (None, 2)
     for message in (refusal, run.warnings[0]):
         assert "the column 'text' differs, first seen at example 0" in message
         assert message.endswith(f"HF_DILOCO_SAME_DATA=1. {LIBRARIES}")
@@ -248,7 +248,7 @@ def test_declaration_never_guesses_between_sites():
 def test_declaration_keeps_partitions_apart():
     run = Run(replace(reader(text=TEXTS), num_shards=2))
     assert run.join(1, reader(text=TEXTS[::-1]), num_shards=2, declares_same_data=True) is None
-    assert run.data.num_datasets == 2
+    assert len(run.data.coverage()) == 2
 
 
 def test_run_by_steps_returns_to_its_position_after_a_declaration():
@@ -267,7 +267,7 @@ def test_streamed_files_may_have_any_order_and_declared_content():
     run = Run(stream("abc"))
     assert run.join(1, stream("cab")) is None
     assert run.join(2, stream("abc", "other rows"), declares_same_data=True) is None
-    assert (run.data.num_datasets, run.warnings) == (1, [])
+    assert (len(run.data.coverage()), run.warnings) == (1, [])
     assert "no file of the same name and size" in run.join(3, stream("xyz"), declares_same_data=True)
 
 

@@ -24,6 +24,7 @@ from hf_diloco.data.leases.positions import Demand, IndexedPositions, Offer, Pos
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
+from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Activity, Connection
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member
@@ -241,24 +242,25 @@ class DataLedger:
             num_left[name] = max(data.spec.limit - num_read, 0)
         return num_left
 
-    def progress(self) -> float:
-        """Return the share of a run by epochs that is done."""
+    def read(self, members: Mapping[int, Member], now: float) -> DataRead:
+        """Return who reads which dataset, and how far a run by epochs has got."""
+        datasets = {learner_id: reader.dataset for learner_id, reader in self._readers.items()}
+        if not any(data.spec.num_epochs for data in self._datasets.values()):
+            return DataRead(datasets)
         num_left = self._num_left()
+        share_per_example = 1 / max(self.state.progress.num_positions or self._num_total, 1)
+        return DataRead(
+            datasets,
+            share=self._share(num_left),
+            shares_left={name: count * share_per_example for name, count in num_left.items()},
+            share_per_example=share_per_example,
+            is_complete=all(self._is_done(data, members, now) for data in self._datasets.values()),
+        )
+
+    def _share(self, num_left: Mapping[str, int]) -> float:
         if len(num_left) > 1 and self.state.progress.datasets:
             return self.state.progress.share(num_left)
         return 1 - sum(num_left.values()) / self._num_total if self._num_total else 0.0
-
-    def share_of_step(self, learner_id: int) -> float:
-        """Return what one step of a learner adds to :meth:`progress`."""
-        return self._readers[learner_id].step_size * self._share_of_position
-
-    def share_left(self, learner_id: int) -> float:
-        """Return what the rest of a learner's dataset adds to :meth:`progress`."""
-        return self._num_left()[self._readers[learner_id].dataset] * self._share_of_position
-
-    @property
-    def _share_of_position(self) -> float:
-        return 1 / max(self.state.progress.num_positions or self._num_total, 1)
 
     def unfinished(self, members: Mapping[int, Member], now: float) -> list[str]:
         """Return the datasets that the run has yet to complete."""

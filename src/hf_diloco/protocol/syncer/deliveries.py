@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Send, Stop
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
@@ -30,6 +31,10 @@ class Deliveries:
         self._traffic = traffic
         self._workload = workload
 
+    @property
+    def _unit(self) -> Unit:
+        return self._workload.length.unit
+
     def steps_left(self, member: Member, now: float) -> float:
         """Return how many more steps a learner can take without delaying the end."""
         seconds = self._delivery_seconds(member)
@@ -43,9 +48,10 @@ class Deliveries:
         # The last updates of each learner queue behind one that is in transit.
         upload_seconds = self._traffic.upload_seconds
         seconds += upload_seconds(member) - min(map(upload_seconds, quicker))
-        work = self._workload.share_left(member, now) - self._work_within(seconds, quicker)
+        work = self._workload.share_left(member) - self._work_within(seconds, quicker)
         step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
-        return work / self._combined([self._share_per_second(one) for one in (member, *quicker)]) / step_seconds
+        per_second = self._workload.length.combined(map(self._workload.share_per_second, (member, *quicker)))
+        return work / per_second / step_seconds
 
     def instruct(self, member: Member, now: float, *, is_waiting: bool, has_step_left: bool) -> Send | None:
         """Decide whether a learner that has just reported trains on, stands by or stops.
@@ -58,9 +64,9 @@ class Deliveries:
             is_waiting: Whether it waits for this decision.
             has_step_left: Whether the run has enough tokens left for another step of it.
         """
-        if self._workload.counts_epochs or member.instruction not in MAY_TRAIN or member.activity in FINISHED:
+        if self._unit is Unit.EPOCHS or member.instruction not in MAY_TRAIN or member.activity in FINISHED:
             return None
-        is_done = is_waiting and (not has_step_left or self._is_rest_negligible(member, now))
+        is_done = is_waiting and (not has_step_left or self._is_rest_negligible(member))
         if is_done and not self._may_lose_work(now):
             return _stop(member)
         is_spared = is_done or self._leaves_rest_to_others(member, now)
@@ -75,7 +81,7 @@ class Deliveries:
         spared = [member for member in self._members.connected() if member.instruction is Instruction.STAND_BY]
         if not spared or self._may_lose_work(now):
             return []
-        return [_stop(member) for member in spared if self._is_rest_negligible(member, now)]
+        return [_stop(member) for member in spared if self._is_rest_negligible(member)]
 
     def _leaves_rest_to_others(self, member: Member, now: float) -> bool:
         if not member.can_help:
@@ -83,13 +89,13 @@ class Deliveries:
         # It completes the step that it has begun.
         return self.steps_left(member, now) < 2
 
-    def _is_rest_negligible(self, member: Member, now: float) -> bool:
+    def _is_rest_negligible(self, member: Member) -> bool:
         """Return whether the tokens that are left are not worth another delivery by a learner that stands by."""
-        if member.activity is not Activity.STANDING_BY or self._workload.counts_steps:
+        if member.activity is not Activity.STANDING_BY or self._unit is Unit.STEPS:
             return False
         rounding = sum(map(self._workload.share_of_step, self._members.present)) / 2
-        delivery = self._share_per_second(member) * self._delivery_seconds(member)
-        return self._workload.share_left(member, now) <= max(rounding, min(delivery, NEGLIGIBLE_SHARE))
+        delivery = self._workload.share_per_second(member) * self._delivery_seconds(member)
+        return self._workload.share_left(member) <= max(rounding, min(delivery, NEGLIGIBLE_SHARE))
 
     def _may_lose_work(self, now: float) -> bool:
         """Return whether the run counts on steps that another learner would have to repeat if they never arrive."""
@@ -108,11 +114,11 @@ class Deliveries:
         quicker = self._quicker(member, seconds, now)
         if not quicker:
             return False
-        work = self._workload.share_left(member, now)
+        work = self._workload.share_left(member)
         if member.can_help and member.steps:
             # Steps that it took alone have used up the schedule, so the others would not repeat them.
             spent_share = (member.alone_at_step - member.settled_steps) * self._workload.share_of_step(member)
-            if self._workload.counts_steps and spent_share > LENGTH_TOLERANCE:
+            if self._unit is Unit.STEPS and spent_share > LENGTH_TOLERANCE:
                 return False
             work += max(member.steps - member.settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:
@@ -144,17 +150,11 @@ class Deliveries:
     def _upload_seconds(self, member: Member, num_updates: int) -> float:
         return self._traffic.upload_seconds(member) * member.upload_meter.num_full_transfers(num_updates)
 
-    def _share_per_second(self, member: Member) -> float:
-        return self._workload.share_of_step(member) / member.step_seconds
-
     def _work_within(self, seconds: float, members: list[Member]) -> float:
         """Return the work that learners can train and deliver in the given time."""
-        amounts = [self._share_per_second(one) * max(seconds - self._delivery_seconds(one), 0) for one in members]
-        return self._combined(amounts)
-
-    def _combined(self, amounts: list[float]) -> float:
-        """Return how far learners advance the run together. A run by steps follows the fastest."""
-        return max(amounts) if self._workload.counts_steps else sum(amounts)
+        speed = self._workload.share_per_second
+        amounts = [speed(one) * max(seconds - self._delivery_seconds(one), 0) for one in members]
+        return self._workload.length.combined(amounts)
 
 
 def _stop(member: Member) -> Send:

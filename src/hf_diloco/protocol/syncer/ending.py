@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
 
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.member_states import (
@@ -29,9 +30,6 @@ from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state
 _LONG_PAUSE_SECONDS = 600.0  # long enough for an evaluation, but finite in case a learner hangs
 _MAX_SLOWDOWN = 3  # of a learner that may take its last steps after another has completed the run
 _NOISE_SECONDS = 2.0  # a busy host can prolong any step to this
-
-# Returns the share of the run that is complete, given a learner that has finished and the time.
-Completion = Callable[[Member, float], float]
 
 
 class RunPhase(str, Enum):
@@ -67,20 +65,12 @@ class SaveFinal:
 class Ending:
     """Decides when the run moves on to its next phase."""
 
-    def __init__(
-        self,
-        config: SyncerConfig,
-        members: Members,
-        phase: RunPhase,
-        completion: Completion | None = None,
-        workload: Workload | None = None,
-    ) -> None:
+    def __init__(self, config: SyncerConfig, members: Members, phase: RunPhase, workload: Workload) -> None:
         self.phase = phase
         self.expects_checkpoints = False  # a learner has brought steps from an outage, so absent ones may have some too
         self._config = config
         self._members = members
-        self._completion = completion
-        self._workload = workload or Workload()
+        self._workload = workload
         self._finish_at: float | None = None  # when to stop the learners that are still training
         self._uploader: int | None = None  # the first learner that held the final values
         self._saved_at = 0.0  # when the final values were saved
@@ -138,7 +128,7 @@ class Ending:
         are_last = all(member.activity in FINISHED or not member.can_help for member in self._members.present)
         needed = 1 - LENGTH_TOLERANCE if are_last else 1
         for member in finished:
-            share = self._completion(member, now) if self._completion else 1
+            share = self._workload.completion(member)
             if share >= needed:
                 self._finish_at = now + self._finish_wait_seconds()
             elif member.activity is Activity.FINISHED:
@@ -177,7 +167,7 @@ class Ending:
     def _was_replaced(self, member: Member, now: float) -> bool:
         """Return whether a learner has been busy for so long that the others have trained its last examples."""
         is_busy = member.steps > 0 and not member.present(now)
-        return is_busy and self._workload.counts_epochs and self._workload.share_left(member, now) == 0
+        return is_busy and self._workload.length.unit is Unit.EPOCHS and self._workload.share_left(member) == 0
 
     def _pauses_end_at(self, now: float) -> float:
         """Return until when the final merges wait for the steps of learners that are busy, as with an evaluation."""

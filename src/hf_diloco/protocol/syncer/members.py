@@ -292,6 +292,7 @@ class Members(dict[int, Member]):
         self._num_retired = 0  # of those that left permanently
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         self.working: list[Member] = []  # likewise; see :meth:`_is_working`
+        self.written_off: set[int] = set()  # the ids of those whose unmerged steps are not expected to arrive
         self.pace_candidates: list[Member] = []  # the present learners that the clock and the link plan may follow
         # the candidate with the K-th largest global step, or the slowest if there are fewer than K
         self.pace_setter: Member | None = None
@@ -307,6 +308,8 @@ class Members(dict[int, Member]):
         first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
         self.working = [member for member in self.values() if self._is_working(member, now)]
+        holders = {member.learner_id for member in self.connected() if member.can_help}
+        self.written_off = self.keys() - holders - self.may_return(now)
 
     @property
     def work(self) -> CombinedWork:

@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.length import RunLength, WorkDone
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.deliveries import Deliveries
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
-from hf_diloco.protocol.syncer.ending import MERGING, Completion, Ending, RunPhase, SaveFinal
+from hf_diloco.protocol.syncer.ending import MERGING, Ending, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.flow import Flow
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event, Instruction
@@ -79,8 +80,6 @@ class Rounds:
             is new and the first learner supplies the initial parameters.
         now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
         remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
-        completion: Measures how much of the run a learner has completed. By default, any that finishes ends the run.
-        workload: Measures the work that is left. By default, it is endless and any learner can do it.
     """
 
     def __init__(
@@ -91,15 +90,13 @@ class Rounds:
         recovered: Recovered | None = None,
         now: float = 0.0,
         remote_fragments: Collection[int] = (),
-        completion: Completion | None = None,
-        workload: Workload | None = None,
     ) -> None:
-        self._workload = workload or Workload()
         self._remote_fragments = remote_fragments
         self.config = config
         self.incarnation = incarnation
         self.started = recovered.started if recovered else False
         self.members = Members(config)
+        self.workload = Workload(self.members)
         held = recovered.held if recovered else [Version(incarnation, 0)] * config.num_fragments
         self.current = [Version(incarnation, version.outer_step) for version in held]
         self.outer_step = max(version.outer_step for version in held)  # the clock is never ahead of the values
@@ -131,9 +128,9 @@ class Rounds:
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
-        self._ending = Ending(config, self.members, phase, completion, self._workload)
-        self.deliveries = Deliveries(config, self.members, self.traffic, self._workload)
-        self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self._workload)
+        self._ending = Ending(config, self.members, phase, self.workload)
+        self.deliveries = Deliveries(config, self.members, self.traffic, self.workload)
+        self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self.workload)
         self.hangs = self._standings.hangs
         self.rivals = Rivals(self.current, self.shares, self.open_rounds)
         self.has_values = recovered is not None
@@ -146,6 +143,7 @@ class Rounds:
         for learner_id in set(recovered.gone_learners) - {RETIRED} if recovered else ():
             member = self._new_member(learner_id, "")
             member.transition(Event.LEAVES)
+        self.members.refresh(now)
         self.supplier = Supplier(self.members, self.traffic)
         self._num_awaited = config.expected_learners  # at the start
         self._starts_at = math.inf  # at the latest
@@ -175,9 +173,20 @@ class Rounds:
                 return self._next_actions(now, reporter=member)
         return self._next_actions(now)
 
+    def record_work(self, length: RunLength, done: WorkDone, last_step: int) -> None:
+        """Record the run's length, its work and its expected last step. Call this before the input that changes one."""
+        self.workload.record(length, done, last_step)
+
     def review(self, learner_id: int, now: float) -> Sequence[Action]:
         """Decide on the standing of a learner that has sent a data report, before that is answered and handled."""
-        return self._standings.review(self.members[learner_id], now)
+        return self._review(self.members[learner_id], now)
+
+    def _review(self, member: Member, now: float) -> Sequence[Action]:
+        standing = member.standing
+        actions = self._standings.review(member, now)
+        if member.standing is not standing:
+            self._refresh(now)
+        return actions
 
     def instruct(self, learner_id: int, now: float, *, is_waiting: bool, has_step_left: bool) -> list[Action]:
         """Decide whether a learner that has just reported takes more steps. See :meth:`Deliveries.instruct`."""
@@ -201,7 +210,7 @@ class Rounds:
         are_leaving = all(member.connection is Connection.LEAVING for member in self.members.connected())
         if self.phase is not RunPhase.TRAINING or self.members.suspended_until is not None or are_leaving:
             return 0
-        return self._workload.last_step - self.outer_step
+        return self.workload.last_step - self.outer_step
 
     def merged(self, round_id: RoundId, now: float) -> list[Action]:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
@@ -505,10 +514,7 @@ class Rounds:
         self._open_start_gate(now)
         self._refresh(now)
         if reporter is not None:
-            standing = reporter.standing
-            self._actions += self._standings.review(reporter, now)
-            if reporter.standing is not standing:
-                self._refresh(now)
+            self._actions += self._review(reporter, now)
         self._advance_clock()
         self._finish(now)
         self._actions += map(self._adjusted, self.open_rounds.advance(self.phase, self.outer_step, now))
@@ -619,6 +625,7 @@ class Rounds:
             return
         self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
+        self.workload.record_step(self.outer_step)
         delivering = [one for one in self.members.present if one.to_merge and self.traffic.is_awaited(one)]
         self._due.expedite(delivering, self.open_rounds.opened, self.outer_step)
 

@@ -23,7 +23,7 @@ from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
@@ -210,45 +210,18 @@ class Distribution:
         """Exclude the steps of a rejected update from the run's progress."""
         self._ledger.rejected(learner_id)
 
-    def is_complete(self, rounds: Rounds, now: float) -> bool:
-        """Return whether all epochs are merged, or no remaining learner can train on the rest."""
-        return not self._ledger.unfinished(rounds.members, now)
+    def read(self, rounds: Rounds, now: float) -> DataRead:
+        """Return who reads which dataset, and how far a run by epochs has got."""
+        return self._ledger.read(rounds.members, now)
 
     def coverage(self) -> tuple[Coverage, ...]:
         """Return how much of each dataset has been trained on, or an empty tuple if data distribution is disabled."""
         return self._ledger.coverage()
 
-    def progress(self) -> float:
-        """Return the share of a run by epochs that is merged or awaits its merge."""
-        return self._ledger.progress()
-
-    def share_of_step(self, learner_id: int) -> float:
-        """Return what one step of a learner adds to :meth:`progress`."""
-        return self._ledger.share_of_step(learner_id)
-
-    def share_left(self, learner_id: int) -> float:
-        """Return what the rest of a learner's dataset adds to :meth:`progress`."""
-        return self._ledger.share_left(learner_id)
-
     def steps_in_batches_of(self, batch_size: int) -> int:
         """Return how many steps of the given size the epochs of all datasets take."""
         specs = [data.spec for data in self._ledger.state.datasets.values()]
         return sum(spec._replace(step_size=batch_size).steps_until(spec.limit) for spec in specs)
-
-    def is_shared(self, member: Member, other: Member) -> bool:
-        """Return whether two learners lease the same dataset."""
-        first, second = (self._ledger.state.readers.get(one.learner_id) for one in (member, other))
-        return first is not None and second is not None and first.dataset == second.dataset
-
-    @property
-    def num_datasets(self) -> int:
-        """The number of different datasets that the learners read."""
-        return len(self._ledger.state.datasets)
-
-    @property
-    def num_readers(self) -> int:
-        """The number of learners that have joined with a dataset."""
-        return len(self._ledger.state.readers)
 
     def warn_if_unread(self) -> None:
         """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""

@@ -7,8 +7,8 @@ from dataclasses import replace
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.identity import find_dataset
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
-from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.syncer.learners.admission import rejection_reason

@@ -1,28 +1,26 @@
-"""Measures the progress of a run in the unit of its length."""
+"""Collects the work of a run for the state machine, and estimates how the run will go on."""
 
 from __future__ import annotations
 
 import math
 
+from hf_diloco.protocol.length import Count, Unit, WorkDone
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
-from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.status.accounting import Ledger
 
-_CATCH_UP_FACTOR = 2  # how much faster than training the progress grows, until it includes the tokens of an outage
+# The progress grows this many times as fast as training, until it includes the work of an outage.
+_CATCH_UP_FACTOR = 2
 
 
 class Measure:
-    """The share of a run that is done, and how fast it grows.
-
-    Examples and tokens count while they are merged or a connected learner holds them, so lost work is trained again.
-    """
+    """Reads the accounts and the data ledger, and passes the result to :meth:`Rounds.record_work`."""
 
     def __init__(
         self, run_spec: RunSpec, rounds: Rounds, ledger: Ledger, data: Distribution, recipe: Recipe | None, now: float
@@ -30,35 +28,57 @@ class Measure:
         self._recipe = recipe
         self._run_spec = run_spec
         self._rounds = rounds
+        self._workload = rounds.workload
         self._ledger = ledger
         self._data = data
-        self._max_tokens = self._num_tokens(now)  # that count so far
+        self.count(now)
+        # The work of an earlier syncer counts in full, and the limits grow from there.
+        self.advance(Work())
 
-    def share(self, now: float) -> float:
-        """Return the share of the run that is done, from 0 to 1."""
-        unit, amount = self._run_spec.length
-        if unit is Unit.EPOCHS:
-            return self._data.progress()
-        if unit is Unit.STEPS:
-            return min(self._rounds.outer_step / amount, 1.0)
-        limit = self._max_tokens if self._rounds.phase is RunPhase.TRAINING else math.inf
-        done = min(self._num_tokens(now), limit)
-        if unit is Unit.RECIPE_STEPS:
-            steps = self._run_spec.recipe_steps_after(done)
+    def count(self, now: float, learner_id: int | None = None) -> None:
+        """Count the work of all learners again, or only that of one which has sent a report."""
+        done = self._workload.recorded
+        learner_ids = list(self._rounds.members) if learner_id is None else [learner_id]
+        if learner_id is None:
+            done = WorkDone(tokens=Count(self._ledger.tokens_merged, limit=done.tokens.limit))
+        accounts = [self._ledger.accounts[who] for who in learner_ids if who in self._ledger.accounts]
+        self._record(
+            WorkDone(
+                tokens=done.tokens.with_pending({one.learner_id: one.tokens_pending for one in accounts}),
+                data=self._data.read(self._rounds, now),
+                step_examples={**done.step_examples, **{who: self._step_examples(who) for who in learner_ids}},
+            )
+        )
+
+    def _step_examples(self, learner_id: int) -> float:
+        if self._run_spec.num_epochs is not None:
+            reader = self._data.state.readers.get(learner_id)
+            return reader.step_size if reader else 0.0
+        return self._recipe.steps_per_step(learner_id) * self._recipe.batch_size if self._recipe else 0.0
+
+    def advance(self, work: Work) -> None:
+        """Count work that was trained as part of the run, and with it some that was trained apart from it."""
+        recorded, done = self._workload.recorded, self._workload.done
+        tokens = recorded.tokens._replace(limit=_raised_limit(done.tokens, work.tokens))
+        self._record(recorded._replace(tokens=tokens))
+
+    def _record(self, done: WorkDone) -> None:
+        if self._rounds.phase is not RunPhase.TRAINING:
+            done = done._replace(tokens=done.tokens._replace(limit=math.inf))
+        done = done._replace(global_step=self._rounds.outer_step, examples=self._examples(done.tokens))
+        self._rounds.record_work(self._run_spec.length, done, self._run_spec.last_step)
+
+    def _examples(self, tokens: Count) -> Count:
+        run_spec = self._run_spec
+        if self._recipe is None or not tokens.total:
+            return Count()
+        if not run_spec.reported_recipe_steps or not run_spec.reported_tokens:
             # A syncer that died before its first checkpoint knows only the global step, until a learner reports.
-            done = min(self._rounds.outer_step, amount - 1) if steps is None else steps
-        return min(done / amount, 1.0)
-
-    def _num_tokens(self, now: float) -> float:
-        members = self._rounds.members
-        holders = {one.learner_id for one in members.connected() if one.can_help} | members.may_return(now)
-        pending = sum(account.tokens_pending for who, account in self._ledger.accounts.items() if who in holders)
-        return self._ledger.tokens_merged + pending
-
-    def advance(self, num_tokens: float, now: float) -> None:
-        """Count tokens that were trained as part of the run, and with them some that were trained apart from it."""
-        if self._run_spec.length.unit.follows_tokens:
-            self._max_tokens = min(self._max_tokens + _CATCH_UP_FACTOR * num_tokens, self._num_tokens(now))
+            num_steps = min(self._rounds.outer_step, run_spec.length.amount - 1) - run_spec.hello.resumed_at
+            return Count(num_steps * self._recipe.batch_size)
+        ratio = run_spec.reported_recipe_steps * self._recipe.batch_size / run_spec.reported_tokens
+        pending = {who: ratio * count for who, count in tokens.pending.items()}
+        return Count(ratio * tokens.merged, pending, ratio * tokens.limit)
 
     def record_work(self, learner_id: int, work: Work) -> None:
         """Record the steps and tokens of a learner since its last report, which convert tokens to recipe steps."""
@@ -66,50 +86,56 @@ class Measure:
             self._run_spec.reported_tokens += work.tokens
             self._run_spec.reported_recipe_steps += work.steps * self._recipe.steps_per_step(learner_id)
 
-    def position(self, working: list[Member], step_seconds: float, now: float, *, is_paused: bool = False) -> Schedule:
-        """Return the progress to send to a learner with the given step time. It has none if it can count by itself."""
-        position = self._position(working, step_seconds, now, is_paused=is_paused)
+    def position(self, member: Member | None, *, is_paused: bool = False) -> Schedule:
+        """Return the progress to send to a learner, or to one that has yet to train. See :meth:`RunLength.position`."""
+        length, done = self._workload.length, self._workload.done
+        extrapolated = Schedule(
+            progress=length.share(done),
+            progress_per_step=self._share_during_step(member) if member else 0.0,
+            # Until a speed is known, the decay has not begun.
+            decay_share=(self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0,
+        )
+        position = length.position(done, extrapolated, is_paused=is_paused)
         if self._recipe is None:
             return position
-        unit, amount = self._run_spec.length
-        if unit is Unit.RECIPE_STEPS and not position.progress_per_step:
-            position = position._replace(progress_per_step=self._recipe.growth / amount)
+        if length.unit is Unit.RECIPE_STEPS and not position.progress_per_step:
+            position = position._replace(progress_per_step=self._recipe.growth / length.amount)
         return position._replace(recipe_steps=self._recipe_steps(self._recipe))
 
+    def _share_during_step(self, member: Member) -> float:
+        """Return how far all learners advance the run while one of them takes a step."""
+        # A first step may include a compilation, and a schedule over several datasets cannot go back. Neither may
+        # make the schedule run ahead, so they count at most one step of each learner.
+        is_cautious = member.steps < 2 or len(self._workload.recorded.data.shares_left) > 1
+        if not is_cautious:
+            return self._share_per_second() * member.step_seconds
+        return sum(
+            self._workload.share_of_step(one) * min(member.step_seconds / one.step_seconds, 1)
+            for one in self._rounds.members.working
+        )
+
+    def _share_per_second(self) -> float:
+        return sum(map(self._workload.share_per_second, self._rounds.members.working))
+
     def _recipe_steps(self, recipe: Recipe) -> float:
-        unit, amount = self._run_spec.length
-        if unit is Unit.EPOCHS:
+        length = self._workload.length
+        if length.unit is Unit.EPOCHS:
             return float(self._data.steps_in_batches_of(recipe.batch_size))
-        if unit is Unit.TOKENS:  # each change of this estimate costs a message to every learner
-            return float(f"{self._run_spec.recipe_steps_after(amount) or 0:.2g}")
-        return float(amount) if unit is Unit.RECIPE_STEPS else 0.0
+        if length.unit is Unit.TOKENS:  # each change of this estimate costs a message to every learner
+            return float(f"{self._run_spec.recipe_steps_after(length.amount) or 0:.2g}")
+        return float(length.amount) if length.unit is Unit.RECIPE_STEPS else 0.0
 
-    def _position(self, working: list[Member], step_seconds: float, now: float, *, is_paused: bool) -> Schedule:
-        unit = self._run_spec.length.unit
-        if unit is Unit.STEPS or (unit is Unit.EPOCHS and self._data.num_readers < 2):
-            return Schedule()
-        # Until a speed is known, the decay has not begun.
-        decay_share = (self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0
-        num_datasets = self._data.num_datasets if unit is Unit.EPOCHS else 0
-        position = Schedule(decay_share=decay_share, num_datasets=float(num_datasets))
-        if num_datasets == 1:  # each lease has the exact count, so nothing is extrapolated
-            return position._replace(progress=self.share(now)) if is_paused else position
-        # A schedule by epochs pauses instead of going back, so it must not run ahead after a slow first step.
-        max_steps = 1 if unit is Unit.EPOCHS else math.inf
-        per_step = sum(self.share_of_step(one) * min(step_seconds / one.step_seconds, max_steps) for one in working)
-        return position._replace(progress=self.share(now), progress_per_step=per_step)
-
-    def estimate(self, working: list[Member], now: float) -> None:
+    def estimate(self) -> None:
         """Update the last step, and the beginning of the final decay, from the current speed of the learners."""
         run_spec = self._run_spec
-        if run_spec.length.unit is Unit.STEPS:
+        if self._workload.length.unit is Unit.STEPS:
             return
-        per_second = sum(map(self.share_per_second, working))
-        per_step = per_second * self._rounds.members.pace_seconds
+        per_step = self._share_per_second() * self._rounds.members.pace_seconds
         if not per_step:
             return
-        share_left = 1 - self.share(now)
+        share_left = 1 - self._workload.share()
         run_spec.estimated_steps = max(self._rounds.outer_step + math.ceil(round(share_left / per_step, 6)), 1)
+        self._record(self._workload.recorded)
         decay_share = min(self._decay_steps * per_step, share_left)
         has_begun = share_left <= run_spec.decay_share  # a change would now make the rate jump
         if not has_begun and not math.isclose(decay_share, run_spec.decay_share, rel_tol=LENGTH_TOLERANCE):
@@ -121,17 +147,7 @@ class Measure:
         training = self._run_spec.hello.training
         return training.decay_steps if training and self._recipe is None else 0
 
-    def share_per_second(self, member: Member) -> float:
-        """Return how fast a learner advances the run."""
-        return self.share_of_step(member) / member.step_seconds
 
-    def share_of_step(self, member: Member) -> float:
-        """Return how far one step of a learner advances the run, or 0 if that is not known yet."""
-        unit, amount = self._run_spec.length
-        if unit is Unit.STEPS:
-            return 1 / amount
-        if unit is Unit.EPOCHS:
-            return self._data.share_of_step(member.learner_id) if member.steps else 0.0
-        if unit is Unit.RECIPE_STEPS and self._recipe is not None:
-            return self._recipe.steps_per_step(member.learner_id) / amount if member.steps else 0.0
-        return member.tokens / max(member.steps, 1) / amount
+def _raised_limit(count: Count, num_trained: float) -> float:
+    """Return the limit after more training. It never exceeds the count, so that it cannot be saved up."""
+    return count._replace(limit=count.limit + _CATCH_UP_FACTOR * num_trained).total

@@ -11,6 +11,7 @@ from typing import TypeVar
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
@@ -20,7 +21,6 @@ from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
-from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
@@ -75,15 +75,7 @@ class SharedProgress:
 
     def share(self, now: float) -> float:
         """Return the share of the run that is done, from 0 to 1."""
-        return self._measure.share(now)
-
-    def completion(self, member: Member, now: float) -> float:
-        """Return the share of the run that is complete, now that a learner has finished."""
-        if self._run_spec.length.unit is Unit.STEPS:  # with a quorum above 1, the global step follows a slower learner
-            return max(self.share(now), member.global_step / self._run_spec.last_step)
-        if self._run_spec.num_epochs is not None and self._data.is_complete(self._rounds, now):
-            return 1.0
-        return self.share(now)
+        return self._rounds.workload.share()
 
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission, run_key: str) -> None:
         """Send an admitted learner its schedule, and tell both terminals how its settings differ from the run's."""
@@ -118,7 +110,8 @@ class SharedProgress:
         adaptation = adaptation._replace(stretch=stretch_of(self._run_spec, hello))
         if self.recipe is not None:
             self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
-        position = self._measure.position([], 0.0, now)
+        self._measure.count(now)
+        position = self._measure.position(None)
         self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, position))
         self._check_apart(learner_id, hello, now)
 
@@ -197,19 +190,19 @@ class SharedProgress:
         if self._rounds.phase is not RunPhase.TRAINING:
             return []
         now = time.monotonic()
-        member, working = self._rounds.members[learner_id], self._rounds.members.working
+        member = self._rounds.members[learner_id]
         self._reviewed_at = now
-        self._count(learner_id, Work(report.steps, report.tokens), now)
+        self._count(learner_id, Work(report.steps, report.tokens))
         if self.recipe is not None:
             self.recipe.review(self._rounds.outer_step)
-        self._measure.estimate(working, now)
-        position = self._measure.position(working, member.step_seconds, now)
+        self._measure.estimate()
+        position = self._measure.position(member)
         is_waiting = report.expects_end
         actions = self._rounds.instruct(learner_id, now, is_waiting=is_waiting, has_step_left=position.has_step_left)
         if not (is_waiting and member.instruction is Instruction.STOP):
             self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=is_waiting))
         self._announce(now)
-        self._warn_of_early_end(member, now)
+        self._warn_of_early_end(member)
         return actions
 
     def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
@@ -219,20 +212,21 @@ class SharedProgress:
         if isinstance(report, ms.DataRequest) and self._run_spec.length.unit is Unit.EPOCHS:
             max_steps = self._rounds.deliveries.steps_left(member, now)
         report = self._data.take(learner_id, report, self._rounds, now, max_steps)
+        self._measure.count(now, learner_id)
         self._announce(now)
         return report
 
-    def _count(self, learner_id: int, trained: Work, now: float) -> None:
+    def _count(self, learner_id: int, trained: Work) -> None:
         previous = self._reported.get(learner_id)
         if previous is not None:
             new = Work(max(trained.steps - previous.steps, 0), max(trained.tokens - previous.tokens, 0))
             self._measure.record_work(learner_id, new)
-            self._measure.advance(new.tokens, now)
+            self._measure.advance(new)
         else:
             if not self._run_spec.reported_tokens:
                 self._measure.record_work(learner_id, trained)
             if learner_id not in self._apart:
-                self._measure.advance(trained.tokens, now)
+                self._measure.advance(trained)
         self._reported[learner_id] = trained
         if not self._schedules.is_ahead(learner_id):
             self._missed_stop.discard(learner_id)
@@ -240,9 +234,8 @@ class SharedProgress:
     def _announce(self, now: float) -> None:
         """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""
         for member in self._schedules.take_paused(self.share(now), now):
-            working = self._rounds.members.working if member.steps else []
             is_paused = member.steps > 0 and member.activity is Activity.ACTIVE  # the others get a lease first
-            position = self._measure.position(working, member.step_seconds, now, is_paused=is_paused)
+            position = self._measure.position(member if member.steps else None, is_paused=is_paused)
             merged_at = max(version.outer_step for version in self._rounds.current) if member.steps else 0
             if position.progress or merged_at:
                 self._send(member.learner_id, self._schedules.announce(member, position, merged_at))
@@ -253,6 +246,7 @@ class SharedProgress:
         The final merges are numbered after the last step. If the latest checkpoint already has their number, the run
         ends there, because the final checkpoint must not sort before another.
         """
+        self._measure.count(time.monotonic())
         if self._had_ended:
             return
         unit, outer_step = self._run_spec.length.unit, self._rounds.outer_step
@@ -271,11 +265,11 @@ class SharedProgress:
                 )
                 self._links.send([member.learner_id], ms.Notice(text=text))
 
-    def _warn_of_early_end(self, member: Member, now: float) -> None:
+    def _warn_of_early_end(self, member: Member) -> None:
         was_stopped = member.instruction is Instruction.STOP
         if was_stopped or member.activity not in FINISHED or member.learner_id in self._ended_early:
             return
-        share = self.completion(member, now)
+        share = self._rounds.workload.completion(member)
         has_others = not all(
             other.activity in FINISHED or other.connection is Connection.LEFT for other in self._rounds.members.values()
         )
