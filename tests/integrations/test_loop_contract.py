@@ -217,18 +217,19 @@ def test_doubtful_unit_is_asked_for_before_training(run, accelerator, capsys, mo
         assert len(next(iter(script.loader))) == 4
 
 
-@pytest.mark.parametrize(("has_peers", "length"), [(True, None), (False, None), (True, {"epochs": 2})])
-def test_scheduler_that_may_count_batches_needs_a_length(run, accelerator, capsys, monkeypatch, has_peers, length):
-    monkeypatch.setattr(Membership, "has_peers", lambda _: has_peers)
+@pytest.mark.parametrize(("num_epochs", "length"), [(2, None), (4, None), (2, {"epochs": 2})])
+def test_loop_shows_whether_its_scheduler_counts_batches(run, accelerator, monkeypatch, num_epochs, length):
+    monkeypatch.setattr(Membership, "has_peers", lambda _: True)
     make_scheduler = functools.partial(linear, num_steps=2 * PER_EPOCH)
-    train(plain := Script(accelerator(gradient_accumulation_steps=2), make_scheduler), 2)
+    train(plain := Script(accelerator(gradient_accumulation_steps=2), make_scheduler), num_epochs)
     script = Script(accelerator(run := run(), length=length, gradient_accumulation_steps=2), make_scheduler)
-    question = "`--epochs 4` if it counts optimizer steps, but `--epochs 2` if it counts batches"
-    if has_peers and not length:
-        assert_rejected(capsys, lambda: next(iter(script.loader)), question)
-        return
-    train(script, 2)
+    train(script, num_epochs)
+    saved = copy.deepcopy(script.model)
+    script.accelerator.end_training()
     assert script.rates == plain.rates
-    assert (question in capsys.readouterr().err) == (not length)
-    if length:
-        assert_holds_global(run, script.model)
+    assert_holds_global(run, saved)
+    status = run.syncer.status()
+    assert (status["coverage"][0]["num_trained"], status["coverage"][0]["num_unread"]) == (len(plain.seen), 0)
+    assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
+    assert status["learners"][0]["finished"]
+    assert not run.lines("warning")

@@ -1,13 +1,18 @@
 """Tests for `--recipe-learners` with Trainer and with Accelerate loops."""
 
+from functools import partial
+
 import pytest
 import torch
 from test_attached_loop import Script, accelerator, assert_holds_global, linear  # noqa: F401
 from test_distributed_data import batches, learner, reads, stream, table
+from torch.utils.data import DataLoader
 from trainers import make_trainer
 from transformers import Trainer, TrainerCallback
 
-from hf_diloco.integrations.trainer.accumulation import TokenWeights, trainer_step
+from hf_diloco.integrations.loop.budget import StepBudget
+from hf_diloco.integrations.trainer.accumulation import trainer_step
+from hf_diloco.protocol.length import RecipeSteps
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.recipe import Recipe
 
@@ -110,15 +115,6 @@ def test_trainer_that_prepares_batches_ahead_is_not_divided(tmp_path):
     assert trainer_step(trainer) == StepSpec(12, 1)
 
 
-def test_tokens_keep_the_weight_that_they_have_in_a_whole_step():
-    weights = TokenWeights()
-    divisors = [float(weights.divisor(torch.tensor(count), 1, 1 / 8)) for count in [10, 90] * 50]
-    # The seven other batches of the script's step have 50 labels on average.
-    assert divisors[-2:] == pytest.approx([(10 + 7 * 50) / 8, (90 + 7 * 50) / 8], rel=0.01)
-    assert weights.logged(torch.tensor(90 * 2.5 / divisors[-1])) == pytest.approx(2.5)
-    assert weights.divisor(torch.tensor(10), 8, 1.0) == 10
-
-
 def constant(optimizer):
     return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1)
 
@@ -131,7 +127,9 @@ def train_epochs(script, train_on=Script.train_on):
 
 
 @pytest.mark.usefixtures("half_batch")
-def test_divided_loop_has_the_gradients_of_a_loop_with_less_accumulation(run, accelerator):  # noqa: F811
+def test_divided_loop_has_the_gradients_of_a_loop_with_less_accumulation(run, accelerator, monkeypatch):  # noqa: F811
+    # No second learner trains the other half, which the loop would make up for.
+    monkeypatch.setattr(StepBudget, "share_by_epochs", lambda self, schedule, progress: schedule.batch_share)
     run = run(recipe_learners=1, wire_format="fp32")
     plain = train_epochs(Script(accelerator(gradient_accumulation_steps=2), constant))
     divided = train_epochs(Script(accelerator(run, length={"num_epochs": 2}, gradient_accumulation_steps=4), constant))
@@ -157,19 +155,58 @@ def test_loop_that_steps_by_its_own_count_keeps_whole_steps(run, accelerator):  
     assert script.optimizer.state_dict()["state"][0]["step"] == len(script.seen) / 3 == 4
 
 
-def test_loop_reaches_its_last_step_with_the_global_model(run, accelerator, monkeypatch):  # noqa: F811
-    # Each step counts for two, as if there were a second learner.
-    monkeypatch.setattr(Recipe, "steps_per_step", lambda *_: 2.0)
-    monkeypatch.setattr(Recipe, "_plan_first_step", lambda *_: 2.0)
-    run = run(recipe_learners=1)
-    script = Script(accelerator(run), lambda optimizer: linear(optimizer, 14))
-    num_steps = 0
-    for _ in range(3):
+def train_steps(script, num_steps, num_epochs):
+    """Train as the `no_trainer` examples do, and return the number of batches in each step."""
+    sizes, size = [], 0
+    for _ in range(num_epochs):
         for batch in script.loader:
             script.train_on(batch)
-            num_steps += 1
-            if num_steps == 14:
-                break
-    assert num_steps == 14
-    assert script.optimizer.state_dict()["state"][0]["step"] == 7
+            size += 1
+            if script.accelerator.sync_gradients:
+                sizes, size = [*sizes, size], 0
+            if len(sizes) == num_steps:
+                return sizes
+    return sizes
+
+
+@pytest.mark.parametrize("length", [{"num_epochs": 3}, {"total_steps": 8}])
+def test_single_loop_equals_plain_training(run, accelerator, length):  # noqa: F811
+    num_steps = length.get("total_steps", 9)
+    make_scheduler = partial(linear, num_steps=num_steps)
+    train_steps(plain := Script(accelerator(gradient_accumulation_steps=2), make_scheduler), num_steps, 3)
+    run = run(recipe_learners=1)
+    alone = Script(accelerator(run, length=length, gradient_accumulation_steps=2), make_scheduler)
+    assert train_steps(alone, num_steps, 3) == [2] * num_steps
+    assert (alone.seen, alone.rates) == (plain.seen, plain.rates)
+    assert_holds_global(run, alone.model)
+
+
+@pytest.mark.usefixtures("half_batch")
+def test_loop_makes_up_the_batches_that_no_other_learner_has_trained(run, accelerator):  # noqa: F811
+    run = run(recipe_learners=1)
+    script = Script(accelerator(run, length={"num_epochs": 1}, gradient_accumulation_steps=2), constant)
+    script.loader = script.accelerator.prepare(DataLoader([*range(20)] * 12, 4))
+    sizes = train_steps(script, 30, 1)
+    assert min(sizes) < 2 < max(sizes)
+    assert script.seen == [*range(20)] * 12
     assert_holds_global(run, script.model)
+
+
+@pytest.mark.parametrize("make_scheduler", [constant, partial(linear, num_steps=14)])
+def test_loop_trains_until_its_last_step(run, accelerator, monkeypatch, capsys, make_scheduler):  # noqa: F811
+    # Each step counts for two, as if there were a second learner.
+    reached = RecipeSteps.reached
+    monkeypatch.setattr(RecipeSteps, "reached", lambda *args: 2 * reached(*args))
+    train_steps(plain := Script(accelerator(), make_scheduler), 14, 3)
+    run = run(recipe_learners=1)
+    script = Script(accelerator(run, length={"total_steps": 14}), make_scheduler)
+    assert len(train_steps(script, 14, 3)) == script.optimizer.state_dict()["state"][0]["step"] == 14
+    assert script.rates == plain.rates
+    assert_holds_global(run, script.model)
+    assert "takes all of its 14 steps" in capsys.readouterr().err
+
+
+def test_loop_that_runs_out_of_steps_says_what_is_missing(run, accelerator):  # noqa: F811
+    script = Script(accelerator(run(recipe_learners=2), length={"total_steps": 4}), constant)
+    with pytest.warns(UserWarning, match="ran out of .* at 2 of the recipe's 4 steps.* To train the rest"):
+        train_steps(script, 4, 1)

@@ -124,6 +124,11 @@ class RunLength(ABC):
         """Return the share of the run that is complete, now that a learner has finished at global ``last_step``."""
         return self.share(done)
 
+    @property
+    def max_share_per_step(self) -> float:
+        """The most by which the run advances in one global step."""
+        return math.inf
+
     def combined(self, shares: Iterable[float]) -> float:
         """Return how far learners advance the run together, given how far each would advance it alone."""
         return sum(shares)
@@ -194,6 +199,30 @@ class RecipeSteps(RunLength):
 
     def share_of_step(self, done: WorkDone, num_tokens: float, num_examples: float) -> float:
         return num_examples / self.batch_size / self.amount
+
+
+@dataclass(frozen=True)
+class LoopSteps(RecipeSteps):
+    """The steps of a recipe whose script takes all of them, so that the run is not shortened.
+
+    Steps after the end would cost the same time, and turn a moving average into the last weights. Learners that cannot
+    divide their steps any further therefore train more examples than the recipe.
+    """
+
+    @property
+    def max_share_per_step(self) -> float:
+        return 1 / self.amount
+
+    def reached(self, done: WorkDone) -> float:
+        return min(super().reached(done), done.global_step)
+
+    def completion(self, done: WorkDone, last_step: int) -> float:
+        return self.share(done._replace(global_step=max(done.global_step, last_step)))
+
+    def position(self, done: WorkDone, extrapolated: Schedule, *, is_paused: bool) -> Schedule:
+        surplus = math.floor(super().reached(done) - self.reached(done))
+        # Each change costs a message to every learner, so only one digit is kept.
+        return extrapolated._replace(surplus_steps=float(f"{surplus:.1g}"))
 
 
 @dataclass(frozen=True)

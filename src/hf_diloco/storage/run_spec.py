@@ -13,7 +13,7 @@ from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
-from hf_diloco.protocol.length import Epochs, RecipeSteps, RunLength, Steps, Tokens, Unit
+from hf_diloco.protocol.length import Epochs, LoopSteps, RecipeSteps, RunLength, Steps, Tokens, Unit
 from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
@@ -102,7 +102,8 @@ class RunSpec:
         counts_own_epochs = self.hello.steps_from_epochs and self.hello.data is None
         if self.config.recipe_learners and self.config.total_steps and not counts_own_epochs:
             batch_size = self.config.recipe_learners * (self.hello.step.num_examples or 1)
-            return RecipeSteps(self.config.total_steps, batch_size, self.hello.resumed_at)
+            kind = LoopSteps if self.hello.step.takes_all_steps else RecipeSteps
+            return kind(self.config.total_steps, batch_size, self.hello.resumed_at)
         return Steps(self.last_step)
 
     def recipe_steps_after(self, num_tokens: float) -> float | None:

@@ -315,7 +315,8 @@ class RunCoordinator:
                 self.progress.recipe.keep_whole(learner_id)
             case ms.MayEnd():
                 self._handle(learner_id, message)
-                for answer in self.possible_end.answer(learner_id, message, self.rounds.current, self.data.progress()):
+                share = self.rounds.workload.share()
+                for answer in self.possible_end.answer(learner_id, message, self.rounds.current, share):
                     self._links.send(*answer)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
@@ -620,7 +621,7 @@ class RunCoordinator:
             for member in self.rounds.members.connected():
                 self.ledger.account(member.learner_id).record_end(member.standing)
             self.ledger.end()
-            if num_epochs := self.possible_end.epochs_reached(self.data.progress()):
+            if num_epochs := self.possible_end.end(self.rounds.workload.share()):
                 self.data.end_after(num_epochs)
             self.progress.end(self.checkpointer.latest_step())
             self.progress.tell_latecomers()

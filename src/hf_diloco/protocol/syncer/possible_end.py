@@ -18,9 +18,13 @@ class PossibleEnd:
     """Decides when the learners that wait at such an epoch continue. Performs no I/O.
 
     Learners repeat their requests, so nothing is stored. The argument ``share`` is the part of the run that is done.
+
+    Attributes:
+        finished: The learners that have left with the global model of a run that ended at that epoch.
     """
 
     def __init__(self, members: Members, num_run_epochs: float | None) -> None:
+        self.finished: set[int] = set()
         self._members = members
         self._num_run_epochs = num_run_epochs or 0
         self._num_epochs = 0
@@ -34,16 +38,20 @@ class PossibleEnd:
         if not request.is_settled:
             return []
         self._settled.add(learner_id)
-        if self.epochs_reached(share) and any(map(self._is_awaited, self._members.connected())):
+        if self._may_end_here(share) and any(map(self._is_awaited, self._members.connected())):
             return []
         return [Send((learner_id,), AllMerged(versions=tuple(current)))]
 
-    def epochs_reached(self, share: float) -> int | None:
-        """Return the epochs of the shorter reading, if a learner has got there and the run has not gone beyond."""
+    def end(self, share: float) -> int | None:
+        """Record the end of the run. Return the epochs of the shorter reading if the scripts have ended there."""
+        if not (self._settled and self._may_end_here(share)):
+            return None
+        self.finished = self._settled
+        return self._num_epochs
+
+    def _may_end_here(self, share: float) -> bool:
         # A learner that gets no data in an epoch borrows a step from the next.
-        if self._num_epochs and share <= self._num_epochs / self._num_run_epochs + NEGLIGIBLE_SHARE:
-            return self._num_epochs
-        return None
+        return share <= self._num_epochs / self._num_run_epochs + NEGLIGIBLE_SHARE
 
     def _is_awaited(self, member: Member) -> bool:
         is_training = member.instruction is Instruction.TRAIN and member.activity is Activity.ACTIVE

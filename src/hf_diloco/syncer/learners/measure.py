@@ -99,7 +99,8 @@ class Measure:
         if self._recipe is None:
             return position
         if length.unit is Unit.RECIPE_STEPS and not position.progress_per_step:
-            position = position._replace(progress_per_step=self._recipe.growth / length.amount)
+            per_step = min(self._recipe.growth / length.amount, length.max_share_per_step)
+            position = position._replace(progress_per_step=per_step)
         return position._replace(recipe_steps=self._recipe_steps(self._recipe))
 
     def _share_during_step(self, member: Member) -> float:
@@ -109,13 +110,16 @@ class Measure:
         is_cautious = member.steps < 2 or len(self._workload.recorded.data.shares_left) > 1
         if not is_cautious:
             return self._share_per_second() * member.step_seconds
-        return sum(
+        share = sum(
             self._workload.share_of_step(one) * min(member.step_seconds / one.step_seconds, 1)
             for one in self._rounds.members.working
         )
+        return min(share, self._workload.length.max_share_per_step)
 
     def _share_per_second(self) -> float:
-        return sum(map(self._workload.share_per_second, self._rounds.members.working))
+        members = self._rounds.members
+        speed = sum(map(self._workload.share_per_second, members.working))
+        return speed and min(speed, self._workload.length.max_share_per_step / members.pace_seconds)
 
     def _recipe_steps(self, recipe: Recipe) -> float:
         length = self._workload.length

@@ -146,7 +146,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.note = f"evicted: {reason}"
         member = run.rounds.members.get(learner.learner_id)
         if member is not None and member.incarnation:  # else it left under an earlier syncer
-            learner.finished = member.activity in FINISHED
+            learner.finished = member.activity in FINISHED or learner.learner_id in run.possible_end.finished
         if member is not None and member.connection in LINKED:
             upload = run.rounds.traffic.upload_plan(member)
             learner.wire_format = upload.wire_format

@@ -1,0 +1,53 @@
+"""Tests that a loop's shares complete the run within the steps that its script counts."""
+
+import pytest
+
+from hf_diloco.integrations.loop.budget import MAX_SHARE, StepBudget
+from hf_diloco.protocol.length import Count, LoopSteps, WorkDone
+from hf_diloco.protocol.schedule import Schedule
+
+pytestmark = pytest.mark.fast
+
+NUM_STEPS = 200
+HALF = Schedule(batch_share=0.5, recipe_steps=NUM_STEPS)
+
+
+def schedule_at(step, num_trained):
+    length, done = LoopSteps(NUM_STEPS, 1), WorkDone(global_step=step, examples=Count(num_trained))
+    return length.position(done, HALF._replace(progress=length.share(done)), is_paused=False)
+
+
+@pytest.mark.parametrize("num_lost", [0, 16])
+@pytest.mark.parametrize("others_speed", [0, 0.6, 1, 1.5])
+def test_examples_end_with_the_last_step_although_speeds_are_misjudged_and_work_is_lost(others_speed, num_lost):
+    num_trained = 0
+    for step in range(NUM_STEPS):
+        num_trained -= num_lost * (step == 170)
+        num_trained += StepBudget(NUM_STEPS, step).share_by_steps(schedule_at(step, num_trained)) * (1 + others_speed)
+    assert num_trained == pytest.approx(NUM_STEPS, abs=2)
+
+
+def test_run_by_epochs_leaves_steps_for_work_that_is_lost_at_its_end():
+    budget, num_trained = StepBudget(NUM_STEPS, 0), 0
+    while num_trained < NUM_STEPS:
+        share = budget.share_by_epochs(HALF, num_trained / NUM_STEPS)
+        assert 0.5 <= share < 0.6
+        num_trained += 2 * share
+        budget.num_taken += 1
+    num_trained -= 20
+    while budget.num_left:
+        share = budget.share_by_epochs(HALF._replace(batch_share=1), num_trained / NUM_STEPS)
+        assert share <= MAX_SHARE
+        num_trained += share
+        budget.num_taken += 1
+    assert num_trained >= NUM_STEPS
+
+
+@pytest.mark.parametrize(("lag", "is_awaited"), [(0, False), (10, True), (11, False)])
+def test_only_a_loop_that_is_nearly_in_step_aims_for_its_own_last_step(lag, is_awaited):
+    assert StepBudget(NUM_STEPS, NUM_STEPS - lag).is_nearly_spent == is_awaited
+    assert (StepBudget(NUM_STEPS, 100 - lag).share_by_steps(schedule_at(100, 100)) < 0.5) == is_awaited
+
+
+def test_loop_that_has_passed_its_planned_steps_keeps_its_share():
+    assert StepBudget(NUM_STEPS, NUM_STEPS).share_by_epochs(HALF, 0.5) == 0.5
