@@ -53,7 +53,7 @@ class Measure:
     def _step_examples(self, learner_id: int) -> float:
         if self._run_spec.num_epochs is not None:
             reader = self._data.state.readers.get(learner_id)
-            return reader.step_size if reader else 0.0
+            return reader.mean_step_size if reader else 0.0
         return self._recipe.steps_per_step(learner_id) * self._recipe.batch_size if self._recipe else 0.0
 
     def advance(self, work: Work) -> None:
