@@ -46,6 +46,7 @@ class ScriptedLearner:
         num_shards,
         resumed_at,
         resumed_from,
+        recipe_position,
         work_record,
         files,
         optimizer,

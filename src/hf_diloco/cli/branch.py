@@ -10,7 +10,7 @@ import typer
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_length import Unit
+from hf_diloco.protocol.length import Unit
 
 
 def branch(
@@ -31,6 +31,7 @@ def branch(
         raise ConfigError(f"{parent.path} is not a run directory: it has no event tape ({parent.tape.name}).")
 
     from hf_diloco.syncer.history.branching import create_branch  # loads torch, which takes seconds
+    from hf_diloco.syncer.history.recipe_position import stored_recipe_step
     from hf_diloco.syncer.status.accounting import Account
 
     saved = create_branch(parent, new_run_dir, at)
@@ -41,6 +42,12 @@ def branch(
     if unit is Unit.TOKENS:
         num_merged = sum(Account(**stored).tokens_merged for stored in saved.facts.accounts)
         typer.echo(f"It has trained {num_merged} tokens. Add those that it should train from here to get TOKENS.")
+    if saved.run_spec.length.unit is Unit.RECIPE_STEPS:
+        step = stored_recipe_step(saved, saved.history_in(RunDirectory(new_run_dir, create=False)))
+        typer.echo(
+            f"That global step is recipe step {step:,} of {saved.run_spec.config.total_steps:,}. STEPS and the "
+            f"script's max_steps count the recipe's steps, so add those that it should train from here to {step:,}."
+        )
     typer.echo(f"To train it on this machine: hf-diloco launch --resume {where} {length} --num-learners N SCRIPT")
     if unit is not Unit.EPOCHS:
         typer.echo(f"To start only its syncer: hf-diloco syncer --listen HOST:PORT {where} {length}")

@@ -40,6 +40,7 @@ _PANELS = {
         "total_steps",
         "total_tokens",
         "recipe_learners",
+        "recipe_batch_size",
         "lr_scale",
         "num_shards",
         "finish_wait_seconds",

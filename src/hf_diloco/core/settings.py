@@ -29,7 +29,7 @@ MAY_CHANGE = (
     "max_quarantined", "max_skipped_fraction",
     "syncer_shards", "rollback_window_seconds", "mirror", "mirror_every_seconds",
     "sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost", "total_steps",
-    "total_tokens", "lr_scale",
+    "total_tokens", "lr_scale", "recipe_batch_size",
 )  # fmt: skip
 
 
@@ -273,6 +273,12 @@ class SyncerConfig:
         "script that works on one machine. Learners then divide its gradient accumulation, scale the optimizer for "
         "the rest, and share its max_steps. Default: each learner adds its whole batch, as under DDP.",
     )
+    recipe_batch_size: int | None = _setting(
+        None,
+        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. It needs "
+        "recipe_learners. On a resume, it applies to the remaining steps. Default: recipe_learners times the batch of "
+        "the first learner to connect, unless that one fails before its first step.",
+    )
     # `dataclasses.replace` passes this on to the copy. Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
     _origin: InitVar = None  # type: ignore[type-arg]
 
@@ -315,6 +321,13 @@ class SyncerConfig:
                 " exceeds ",
                 Setting("num_fragments", int(self.num_fragments)),
                 ". Each shard needs a fragment: lower --syncer-shards or raise --num-fragments.",
+            )
+        if self.recipe_batch_size is not None and self.recipe_learners is None:
+            raise ConfigError(
+                Setting("recipe_batch_size", self.recipe_batch_size),
+                " needs a run with a recipe. Omit it, or start a new run with ",
+                Setting("recipe_learners", 1),
+                ".",
             )
         if self.min_quorum > self.expected_learners:
             raise ConfigError(
@@ -377,8 +390,8 @@ class SyncerConfig:
 
 
 DEFAULTS: dict[str, Any] = {item.name: item.default for item in dataclasses.fields(SyncerConfig)}
-# A mirror may be named "auto", and the length of a run has no default to return to.
-ACCEPT_AUTO = {*MAY_CHANGE, *ADAPTIVE} - {"mirror", "total_steps"}
+# A mirror may be named "auto", and the length and the batch of a run have no default to return to.
+ACCEPT_AUTO = {*MAY_CHANGE, *ADAPTIVE} - {"mirror", "total_steps", "recipe_batch_size"}
 
 
 def shown_default(name: str) -> Any:

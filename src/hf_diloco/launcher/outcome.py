@@ -54,7 +54,8 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     """
     ending = "has finished" if result.finished else "stopped early"
     elapsed = datetime.timedelta(seconds=round(status.run_seconds or seconds))
-    lines = [f"The run {ending} after {elapsed}: global {steps(status)}", *left_out_lines(status)]
+    position = steps(status) if status.recipe_total_steps else f"global {steps(status)}"
+    lines = [f"The run {ending} after {elapsed}: {position}", *left_out_lines(status)]
     if not status.merges:
         return lines
     trained = f"Trained on {count(status.tokens.merged)} tokens"

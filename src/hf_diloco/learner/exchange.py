@@ -208,9 +208,6 @@ class Exchange:
 
     def record_schedule(self, schedule: Schedule) -> None:
         with self._changed:
-            # The syncer counts the steps of a report with the share that was acknowledged last.
-            if schedule.batch_share != self.progress.schedule.batch_share and self.progress.has_trained:
-                self.send(self.progress.report())
             self.send(self.progress.record_schedule(schedule))
 
     def complete_boundary(self, steps: int, tokens: int, done: Sequence[tuple[Operation, Snapshot | None]]) -> None:

@@ -47,6 +47,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.life_cycle import OVER, Stage
 from hf_diloco.protocol.learner.state import Operation
 from hf_diloco.protocol.message_json import to_wire
+from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 
 logger = logging.getLogger(__name__)
@@ -84,6 +85,7 @@ class Leader(Rank):
         work_record: The result of :meth:`work_record` in the learner's last checkpoint.
         training: The settings of the optimizer and its scheduler, which the syncer compares with those of the run.
         step: The size of an optimizer step, and how it can adapt to a recipe.
+        recipe_position: The recipe's step and batch that the checkpoint holds. A new run continues at that step.
     """
 
     def __init__(
@@ -106,6 +108,7 @@ class Leader(Rank):
         work_record: str = "",
         training: TrainingSpec | None = None,
         step: StepSpec | None = None,
+        recipe_position: RecipePosition | None = None,
     ) -> None:
         super().__init__(parameters, plugin, ranks or OneRank(), optimizer)
         assert self._ranks.rank == 0
@@ -137,6 +140,7 @@ class Leader(Rank):
             declares_same_data=declares_same_data(),
             bookmark=bookmark,
             resumed_at=resumed_at,
+            recipe_position=recipe_position,
             run_key=resumed_from,
             weights_digest=sample_digest(parameters.trainable, parameters.shared_digests()),
             has_base_files=has_offer(parameters.model),

@@ -86,7 +86,10 @@ def _learner_line(learner: LearnerStatus, status: Status) -> str:
 
 
 def steps(status: Status) -> str:
-    """Format the global step, and the last step if it is known."""
+    """Format the step of the recipe or else the global step, and the last step if it is known."""
+    if status.recipe_total_steps:
+        position = f"{count(status.recipe_step)} of {count(status.recipe_total_steps)}"
+        return f"recipe step {position} (global step {count(status.outer_step)})"
     return f"step {count(status.outer_step)}{f' of {count(status.total_steps)}' if status.total_steps else ''}"
 
 

@@ -15,6 +15,7 @@ from hf_diloco.core.spans import Spans
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataFault, DataPlan, DataSpec, FileWant, Lease, Spare, StepData
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule, StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait
@@ -127,6 +128,7 @@ class Hello:
     declares_same_data: bool = False  # Its user says that the run has this training set, whatever its fingerprint.
     bookmark: str = ""  # Its checkpoint holds this `DataLease.bookmark`.
     resumed_at: int = 0  # Its checkpoint was saved at this global step.
+    recipe_position: RecipePosition | None = None  # Its checkpoint holds this if it is from a run with a recipe.
     run_key: str = ""  # This comes from the last `Welcome`, or before that from its checkpoint.
     kept: tuple[int, ...] = ()  # These fragments were applied with `Applied.keeps_local`.
     roundings: tuple[Rounding | None, ...] = ()  # Each fragment has the `Applied.rounding` of its version.
@@ -152,6 +154,11 @@ class Hello:
     @property
     def _num_own_parameters(self) -> int:
         return sum(math.prod(shape) for _, shape in self.shapes)
+
+    @property
+    def recipe_step(self) -> float:
+        """The recipe's step in its checkpoint. The steps of training without a recipe count as those of the recipe."""
+        return self.resumed_at if self.recipe_position is None else self.recipe_position.step
 
     @property
     def continues_checkpoint(self) -> bool:
@@ -258,6 +265,10 @@ class Progress(Stamped):
     phase_seconds: tuple[float, float, float] | None = None  # It has spent this long starting, training and finishing.
     expects_end: bool = False  # Its schedule has no step left, so it waits for `Stop` or `SetSchedule`.
     copies_per_step: float = 0.0  # It can copy this many fragments from its accelerator. With 0, there is no limit.
+    # These correspond to the counts of tokens. See protocol/learner/step_examples.py.
+    examples: int = 0
+    examples_overwritten: int = 0
+    examples_accounted: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -276,6 +287,7 @@ class Update(Stamped):
     update_id: str  # The id is derived from the learner's incarnation and the round, so a resent update keeps it.
     steps: int  # The update holds this many inner steps, which no earlier merge includes.
     tokens: int
+    examples: int = 0
     anchor: Version  # The payload is this version's value minus the learner's parameters.
     wire_format: str
     held_seconds: float  # The request waited this long for the step boundary that answered it.

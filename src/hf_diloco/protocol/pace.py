@@ -66,6 +66,7 @@ class StepTimer:
     def __init__(self) -> None:
         self.step_seconds = 0.0  # moving average
         self._stepped_at = self._reported_at = 0.0
+        self._has_only_first_step = False
 
     def begin(self, now: float) -> None:
         """Start timing a step."""
@@ -75,6 +76,10 @@ class StepTimer:
         """End the current step and start timing the next."""
         seconds = now - self._stepped_at
         average = self.step_seconds or seconds
+        if self._has_only_first_step:
+            # The first step may have compiled kernels or started workers, so a shorter second one replaces it.
+            average = min(average, seconds)
+        self._has_only_first_step = not self.step_seconds
         self.step_seconds = average + _WEIGHT_OF_NEWEST * (min(seconds, _MAX_STEP_FACTOR * average) - average)
         self._stepped_at = now
 

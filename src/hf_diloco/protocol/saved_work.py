@@ -15,10 +15,15 @@ from typing import NamedTuple
 
 
 class Work(NamedTuple):
-    """The steps and tokens of a learner process, counted from its start."""
+    """The steps, tokens and examples of a learner process, counted from its start."""
 
     steps: int = 0
     tokens: int = 0
+    examples: int = 0
+
+    def since(self, earlier: Work) -> Work:
+        """Return the work that was added after an earlier count."""
+        return Work(*(max(count - before, 0) for count, before in zip(self, earlier, strict=True)))
 
 
 class SentWork(NamedTuple):
@@ -47,6 +52,7 @@ class SavedWork(NamedTuple):
     step_seconds: float
     fragments: tuple[SavedFragment, ...] = ()  # empty unless the model holds these steps and may be merged
     num_data_records: int = 0
+    examples_overwritten: float = 0.0
 
     def accounted(self, fragment_index: int, last_update_id: str) -> Work:
         """Return the work that must not be merged into a fragment again, given the learner's last update in it."""

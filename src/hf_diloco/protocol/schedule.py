@@ -37,11 +37,13 @@ class StepSpec(NamedTuple):
         num_examples: The examples of a step over all ranks, or 0 if that is unknown.
         num_parts: The batches that it accumulates, or 1 if none of them can be left out.
         is_scalable: Whether the optimizer may be scaled with the combined batch.
+        may_shrink: Whether the script lowers its batch when it runs out of memory.
     """
 
     num_examples: int = 0
     num_parts: int = 1
     is_scalable: bool = False
+    may_shrink: bool = False
 
 
 class Schedule(NamedTuple):

@@ -19,6 +19,7 @@ from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import DataReport, RoundId, Version
+from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 
 TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
@@ -103,6 +104,7 @@ class Participant(Struct, kw_only=True):
     learning_rate: float | None = None
     wire_format: str = ""  # empty before release 0.6.0, when it was always the run's setting
     discount: float = 1.0  # included in `weight`; below 1 only in release 0.6.0
+    examples: int = 0  # Releases before 0.9.0 counted none.
 
     @property
     def incarnation(self) -> str:
@@ -265,6 +267,12 @@ class Training(Event, kw_only=True, tag="training"):
     learner_id: int  # the first to join with this run key
     spec: TrainingSpec
     run_key: str
+
+
+class RecipeChosen(Event, kw_only=True, tag="recipe"):
+    """Records the batch of the run's recipe, whenever it changes or a syncer starts."""
+
+    batch: RecipeBatch
 
 
 class Scheduled(Event, kw_only=True, tag="schedule"):

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from hf_diloco._deprecated import moved_method, renamed
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
@@ -18,10 +20,11 @@ from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.protocol.syncer.flow import min_num_fragments
 from hf_diloco.storage import events
-from hf_diloco.storage.run_length import RunLength, Unit
+from hf_diloco.protocol.length import Epochs, RecipeSteps, RunLength, Steps, Tokens, Unit
+from hf_diloco.protocol.recipe_batch import RecipeBatch
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
-_OPTIONAL = ("training_key", "estimated_steps", "decay_share", "reported_tokens", "reported_recipe_steps")
+_OPTIONAL = ("training_key", "estimated_steps", "decay_share")
 
 
 @renamed(objection="rejection_reason", lengthen="extend")
@@ -39,9 +42,7 @@ class RunSpec:
     training_key: str = ""  # the run key at the time when `hello.training` was set
     estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
     decay_share: float = 0.0  # see `Schedule`
-    # The learners have reported these tokens for these steps of the recipe, which converts between the two.
-    reported_tokens: int = 0
-    reported_recipe_steps: float = 0.0
+    recipe: RecipeBatch | None = None  # With `recipe_learners`, syncer/learners/batch_choice.py keeps this up to date.
 
     rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")
 
@@ -66,13 +67,14 @@ class RunSpec:
             total_steps=total_steps,
             num_shards=config.num_shards or hello.num_shards,
         )
-        return cls(resolved, layout, hello, learner_id)
+        return cls(resolved, layout, hello, learner_id, recipe=_first_recipe(config, learner_id, hello))
 
     def to_dict(self) -> dict[str, Any]:
         return {
             "config": config_to_dict(self.config),
             "hello": to_wire(self.hello),
             "learner_id": self.learner_id,
+            "recipe": self.recipe,
             **{name: getattr(self, name) for name in _OPTIONAL},
         }
 
@@ -84,7 +86,8 @@ class RunSpec:
         assert isinstance(hello, Hello)
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments, adapters=hello.adapters)
         optional = {name: values[name] for name in _OPTIONAL if name in values}
-        return cls(config, layout, hello, int(values["learner_id"]), **optional)
+        recipe = _read_recipe(values, config, hello)
+        return cls(config, layout, hello, int(values["learner_id"]), recipe=recipe, **optional)
 
     @property
     def num_epochs(self) -> float | None:
@@ -95,20 +98,14 @@ class RunSpec:
     def length(self) -> RunLength:
         """The number of tokens, epochs or steps that the run trains."""
         if self.config.total_tokens:
-            return RunLength(Unit.TOKENS, self.config.total_tokens)
+            return Tokens(self.config.total_tokens)
         if self.num_epochs:
-            return RunLength(Unit.EPOCHS, self.num_epochs)
+            return Epochs(self.num_epochs)
         # Learners that count the epochs of their own shards share the work already.
         counts_own_epochs = self.hello.steps_from_epochs and self.hello.data is None
-        if self.config.recipe_learners and self.config.total_steps and not counts_own_epochs:
-            return RunLength(Unit.RECIPE_STEPS, self.config.total_steps)
-        return RunLength(Unit.STEPS, self.last_step)
-
-    def recipe_steps_after(self, num_tokens: float) -> float | None:
-        """Return the recipe's step once the run has trained ``num_tokens``, or None if no report tells that yet."""
-        if not self.reported_tokens:
-            return None if num_tokens else self.hello.resumed_at
-        return self.hello.resumed_at + num_tokens / self.reported_tokens * self.reported_recipe_steps
+        if self.recipe is not None and self.config.total_steps and not counts_own_epochs:
+            return RecipeSteps(self.config.total_steps, self.recipe.size, self.recipe.first_step)
+        return Steps(self.last_step)
 
     @property
     def last_step(self) -> int:
@@ -118,7 +115,7 @@ class RunSpec:
 
     def with_length(self, amount: float, *, is_explicit: bool = False) -> RunSpec:
         """Return this run with another length in the same unit. Explicit steps override the learners' own epochs."""
-        unit, previous = self.length
+        unit, previous = self.length.unit, self.length.amount
         resized = dataclasses.replace(self, decay_share=0.0)
         if unit.follows_tokens:
             resized.estimated_steps = math.ceil(self.last_step * max(amount / previous, 1))
@@ -215,6 +212,26 @@ class RunSpec:
             return False
         self.config = dataclasses.replace(self.config, total_steps=hello.total_steps)
         return True
+
+
+def _first_recipe(config: SyncerConfig, learner_id: int, hello: Hello) -> RecipeBatch | None:
+    if config.recipe_learners is None:
+        return None
+    return RecipeBatch.proposed_by(learner_id, hello.step, config.recipe_learners, hello.recipe_step)
+
+
+def _read_recipe(values: Mapping[str, Any], config: SyncerConfig, hello: Hello) -> RecipeBatch | None:
+    if values.get("recipe") is not None:
+        try:
+            return msgspec.convert(values["recipe"], RecipeBatch)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"The run has stored an invalid batch of its recipe: {error}.") from None
+    recipe = _first_recipe(config, int(values["learner_id"]), hello)
+    if recipe is None:
+        return None
+    # Format 7 always used the batch of the first learner, and converted tokens to steps by the ratio of two totals.
+    steps_per_token = values.get("reported_recipe_steps", 0.0) / (values.get("reported_tokens") or math.inf)
+    return recipe._replace(steps_per_token=steps_per_token)
 
 
 def layout_of(

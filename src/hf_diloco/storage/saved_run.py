@@ -26,6 +26,7 @@ from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.messages import Version
+from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.shards import owner_of
 from hf_diloco.storage import events
@@ -376,6 +377,7 @@ class History:
     lost_until: int = 0  # see Facts
     resumed_joins: list[events.Join] = field(default_factory=list)  # those that reported the tokens of a checkpoint
     training: events.Training | None = None  # the latest
+    recipe: RecipeBatch | None = None  # This replaces the checkpoint's.
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -400,6 +402,8 @@ class History:
                     self.started = True
                 case events.Training():
                     self.training = event
+                case events.RecipeChosen():
+                    self.recipe = event.batch
                 case events.Evaluation():
                     self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score, event.digests))
                 case events.Recovered():  # drop merges newer than the recovered versions

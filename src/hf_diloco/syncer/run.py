@@ -42,6 +42,7 @@ from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+from hf_diloco.syncer.history.recipe_position import stored_recipe
 from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
@@ -156,6 +157,7 @@ class RunCoordinator:
         self._updates.detector.restore(saved.facts.norms, recovery.norms())
         if history.training is not None:
             self.run_spec.set_training(history.training)
+        self.run_spec.recipe = stored_recipe(saved, history, self.ledger)
         self._lost_until = recovery.lost_until
         return recovery.protocol
 

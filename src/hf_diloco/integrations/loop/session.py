@@ -25,7 +25,7 @@ from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, resumed, run_position
+from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, recipe_position, resumed, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
@@ -79,6 +79,7 @@ class LoopSession:
             steps_from_epochs=setup.length.num_epochs is not None or setup.length.is_inferred,
             resumed_at=state.get("global_step", 0),
             resumed_from=str(state.get("run_key", "")),
+            recipe_position=recipe_position(state),
             work_record=str(state.get("work", "")),
             processing_class=setup.processing_class,
             accelerator=setup.accelerator,

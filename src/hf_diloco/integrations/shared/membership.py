@@ -49,6 +49,7 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
+from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
@@ -83,6 +84,7 @@ class Membership:
         steps_from_epochs: Whether ``total_steps`` was computed from a number of epochs over this learner's data.
         resumed_at: The step of the checkpoint that the model was loaded from, or 0.
         resumed_from: The run key that this checkpoint holds, if any.
+        recipe_position: The recipe's step and batch that it holds, if any.
         work_record: The description of unmerged steps in the learner's last checkpoint, if any.
         processing_class: The tokenizer or processor to export.
         accelerator: The accelerator that clips the gradients.
@@ -109,6 +111,7 @@ class Membership:
         steps_from_epochs: bool = False,
         resumed_at: int = 0,
         resumed_from: str = "",
+        recipe_position: RecipePosition | None = None,
         work_record: str = "",
         processing_class: Any = None,
         accelerator: Any = None,
@@ -158,6 +161,7 @@ class Membership:
                 num_shards=num_shards_of(plugin),
                 resumed_at=resumed_at,
                 resumed_from=resumed_from,
+                recipe_position=recipe_position,
                 work_record=work_record,
                 files=files,
                 training=describe_training(self._optimizer, scheduler, total_steps, phases[1]),

@@ -1,8 +1,9 @@
 """Converts between a checkpoint and a position in the run, for both Trainer and Accelerate loops.
 
 A checkpoint's position is a JSON object. A learner's checkpoint has ``global_step``, ``run_key``, the ``from_step`` at
-which it first joined and, if the data is distributed, ``position`` and ``bookmark``. One from plain training has
-``global_step``, and either ``epochs_done`` or ``num_ranks``. ``work`` is described in ``learner.work_record``.
+which it first joined and, if the data is distributed, ``position`` and ``bookmark``. A run with a recipe adds
+``recipe_step`` and ``recipe_batch_size``. One from plain training has ``global_step``, and either ``epochs_done`` or
+``num_ranks``. ``work`` is described in ``learner.work_record``.
 
 A learner that has already loaded an undone checkpoint clears its optimizer's state, if the optimizer is from
 `torch.optim`.
@@ -24,6 +25,7 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.learner.warm_up import warm_up
 from hf_diloco.protocol.ancestry import Relation
+from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.storage.files import building, link_tree
 
 logger = logging.getLogger(__name__)
@@ -36,7 +38,31 @@ def run_position(member: Membership) -> dict[str, Any]:
     position = {"position": member.feed.progress, "bookmark": member.feed.bookmark} if member.feed else {}
     if member.feed and member.feed.spec.can_regroup:  # a new run may count another number of positions per prompt
         position["num_copies"] = member.feed.spec.num_copies
-    return {"global_step": member.learner.global_step, "run_key": member.learner.run_key, **position}
+    return {"global_step": member.learner.global_step, "run_key": member.learner.run_key, **position, **_recipe_entries(member)}
+
+
+def _recipe_entries(member: Membership) -> dict[str, Any]:
+    schedule = member.learner.schedule
+    if not schedule.recipe_steps:
+        return {}
+    progress = schedule.progress
+    if member.feed and member.is_by_epochs and schedule.num_datasets <= 1:
+        progress = member.feed.latest_progress / member.feed.spec.limit
+    step = round(min(progress, 1) * schedule.recipe_steps, 6)
+    return {"recipe_step": step, "recipe_batch_size": int(schedule.recipe_batch)}
+
+
+def take_recipe_position(saved: dict[str, Any]) -> RecipePosition | None:
+    """Remove and return :func:`recipe_position`, so that a run without a recipe does not save an outdated one."""
+    position = recipe_position(saved)
+    if position is not None:
+        del saved["recipe_step"], saved["recipe_batch_size"]
+    return position
+
+
+def recipe_position(saved: Mapping[str, Any]) -> RecipePosition | None:
+    """Return the recipe's step and batch in a checkpoint's position, if it has them."""
+    return RecipePosition(saved["recipe_step"], saved["recipe_batch_size"]) if "recipe_step" in saved else None
 
 
 def checkpoint_position(member: Membership) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
-from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
+from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position, take_recipe_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer.accumulation import trainer_step
@@ -127,13 +127,14 @@ class TrainerAdapter:
             steps_from_epochs=args.max_steps <= 0,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
+            recipe_position=take_recipe_position(saved),
             work_record=last_position(trainer).get("work", ""),
             processing_class=objects.get("processing_class"),
             accelerator=trainer.accelerator,
             optimizer=optimizer,
             scheduler=scheduler,
             phases=trainer_phases(trainer),
-            step=trainer_step(trainer),
+            step=trainer_step(trainer)._replace(may_shrink=args.auto_find_batch_size),
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,

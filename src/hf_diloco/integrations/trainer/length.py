@@ -36,10 +36,12 @@ def trainer_phases(trainer: Trainer) -> tuple[int, int]:
 
 
 def follow_recipe(trainer: Trainer, schedule: Schedule) -> None:
-    """Estimate this learner's ``max_steps`` in a run by recipe steps, and the intervals that are fractions of it."""
+    """Estimate ``max_steps`` in a run by recipe steps, and the intervals that are fractions of the run."""
     state: Any = trainer.state
     follow_tokens(state, schedule)
-    state.compute_steps(trainer.args, state.max_steps)
+    # A learner that joins late has few steps left, so the intervals refer to those it would take in the whole run.
+    num_steps = 1 / schedule.progress_per_step if schedule.progress_per_step else schedule.recipe_steps
+    state.compute_steps(trainer.args, max(round(num_steps), 1))
 
 
 def follow_tokens(state: TrainerState, schedule: Schedule) -> None:

@@ -12,6 +12,7 @@ from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import Allotment, DataFault, FileEnd, Need
 from hf_diloco.protocol.learner.state import LearnerState
+from hf_diloco.protocol.learner.step_examples import StepRead
 
 _CONFIRM_SECONDS = 3.0  # longest wait for the syncer to confirm an announcement
 
@@ -93,11 +94,13 @@ class DataClient:
             self._request()
             return False
 
-    def read(self, spans: Spans, **details: Any) -> None:
+    def read(self, spans: Spans, *, is_step: bool = True, **details: Any) -> None:
         """Record the examples read in a step; see :meth:`DataCursor.read`."""
         with self._lock:
             has_attempt = self.cursor.has_attempt
-            self.cursor.read(spans, **details)
+            self.cursor.read(spans, is_step=is_step, **details)
+            if is_step:
+                self._progress.counters.record_read(StepRead.of(spans, self.cursor.spec))
             if has_attempt:  # so that a later failure is not blamed on this step
                 self.report()
 

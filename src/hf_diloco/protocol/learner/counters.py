@@ -1,4 +1,4 @@
-"""A learner's counts of steps and tokens, and the measurements that it reports."""
+"""A learner's counts of steps, tokens and examples, and the measurements that it reports."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from dataclasses import dataclass, field
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, InModel, LocalFragment
+from hf_diloco.protocol.learner.step_examples import StepRead, count_examples
 from hf_diloco.protocol.pace import StepTimer
+from hf_diloco.protocol.saved_work import Work
+from hf_diloco.protocol.schedule import Schedule
 
 
 @dataclass
@@ -17,8 +20,10 @@ class Counters:
 
     steps: int = 0  # completed steps whose token count is known
     tokens: int = 0
+    examples: int = 0
     steps_overwritten: float = 0.0  # mean over the fragments
     tokens_overwritten: float = 0.0
+    examples_overwritten: float = 0.0
     discard_reason: DiscardReason = DiscardReason.UNKNOWN  # of the latest of those tokens
     paused_seconds: float = 0.0  # total time that synchronization has blocked training
     loss: float | None = None
@@ -27,6 +32,30 @@ class Counters:
     newest_outer_step: int = 0  # of the publications received
     num_participants: int = 0  # in the latest one
     has_peers: bool = False  # another learner has taken part in a merge
+    _read: StepRead = field(default_factory=StepRead, init=False)
+    # With several ranks or on an accelerator, a step is counted later, when its tokens are known.
+    _uncounted_examples: list[int] = field(default_factory=list, init=False)
+
+    @property
+    def work(self) -> Work:
+        """The steps that have been counted, with their tokens and examples."""
+        return Work(self.steps, self.tokens, self.examples)
+
+    def record_read(self, read: StepRead) -> None:
+        """Record the data of the step that is about to end."""
+        self._read = read
+
+    def end_step(self, schedule: Schedule, *, is_divisible: bool) -> None:
+        """Keep the examples of a step that has followed ``schedule`` until :meth:`count` includes that step."""
+        self._uncounted_examples.append(count_examples(self._read, schedule, is_divisible=is_divisible))
+        self._read = StepRead()
+
+    def count(self, num_steps: int, num_tokens: int) -> None:
+        """Count the oldest steps that have ended, now that their tokens are known."""
+        self.steps += num_steps
+        self.tokens += num_tokens
+        self.examples += sum(self._uncounted_examples[:num_steps])
+        del self._uncounted_examples[:num_steps]
 
     def record_publication(self, message: ms.Publication, learner_id: int) -> None:
         """Record what a publication says about the run."""
@@ -42,13 +71,16 @@ class Counters:
         if applied.merged is not None:
             fragment.accounted_steps += applied.merged.steps
             fragment.accounted_tokens += applied.merged.tokens
+            fragment.accounted_examples += applied.merged.examples
             fragment.asked_at = None
         if applied.discards_progress:
             applied.overwritten_steps = self.steps - fragment.accounted_steps
             self.steps_overwritten += applied.overwritten_steps / len(fragments)
             self.tokens_overwritten += (self.tokens - fragment.accounted_tokens) / len(fragments)
+            self.examples_overwritten += (self.examples - fragment.accounted_examples) / len(fragments)
             fragment.accounted_steps = self.steps
             fragment.accounted_tokens = self.tokens
+            fragment.accounted_examples = self.examples
             fragment.asked_at = None
 
     def report(self, global_step: int, *, finished: bool) -> ms.Progress:
@@ -57,11 +89,13 @@ class Counters:
             global_step=global_step,
             steps=self.steps,
             tokens=self.tokens,
+            examples=self.examples,
             step_seconds=max(self.timer.step_seconds, 1e-6),
             loss=self.loss,
             learning_rate=self.learning_rate,
             finished=finished,
             tokens_overwritten=round(self.tokens_overwritten),
+            examples_overwritten=round(self.examples_overwritten),
             discard_reason=self.discard_reason,
             paused_seconds=round(self.paused_seconds, 3),
         )

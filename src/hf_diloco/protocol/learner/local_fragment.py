@@ -25,7 +25,7 @@ class SentUpdate:
     payload: Any = None  # None if the update has no steps
 
     def without_steps(self) -> SentUpdate:
-        return SentUpdate(replace(self.update, steps=0, tokens=0, wire_format="fp32"))
+        return SentUpdate(replace(self.update, steps=0, tokens=0, examples=0, wire_format="fp32"))
 
 
 @dataclass(eq=False)
@@ -111,6 +111,7 @@ class LocalFragment:
     asked_at: int | None = None  # inner step of the first request on this connection since the last merge
     accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
+    accounted_examples: int = 0
     applied: InModel = field(default_factory=InModel)
     changed_at: int = 0  # inner step at which the global parameters last changed
     interval_steps: int = 0  # inner steps between the last two changes of the global parameters
@@ -192,11 +193,12 @@ class LocalFragment:
     def saved(self) -> SavedFragment:
         """Return the state to store in a checkpoint."""
         diverged_at = self.applied.version.outer_step if self.diverged_at is None else self.diverged_at
-        return SavedFragment(Work(self.accounted_steps, self.accounted_tokens), self.last_sent, diverged_at)
+        accounted = Work(self.accounted_steps, self.accounted_tokens, self.accounted_examples)
+        return SavedFragment(accounted, self.last_sent, diverged_at)
 
     def restore(self, saved: SavedFragment, accounted: Work, steps: int) -> None:
         """Continue from a checkpoint of the inner step ``steps``. It has no anchor, so unmerged steps are diverged."""
-        self.accounted_steps, self.accounted_tokens = accounted
+        self.accounted_steps, self.accounted_tokens, self.accounted_examples = accounted
         self.last_sent = saved.last_sent
         self.changed_at = steps
         self.diverged_at = saved.diverged_at if accounted.steps < steps else None

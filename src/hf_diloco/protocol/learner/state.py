@@ -224,9 +224,11 @@ class LearnerState:
     def report(self) -> ms.Progress:
         """Return a progress message for the syncer."""
         report = self.counters.report(self.clock.global_step, finished=self.stage in AFTER_LOOP)
-        accounted = sum(fragment.accounted_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
+        num_fragments = max(len(self.fragments), 1)
+        tokens = sum(fragment.accounted_tokens for fragment in self.fragments) // num_fragments
+        examples = sum(fragment.accounted_examples for fragment in self.fragments) // num_fragments
         copies_per_step = self._copy_budget.copies_per_step(report.step_seconds) if self._copy_budget else 0.0
-        return replace(report, tokens_accounted=accounted, copies_per_step=copies_per_step)
+        return replace(report, tokens_accounted=tokens, examples_accounted=examples, copies_per_step=copies_per_step)
 
     def stamped(self, message: ms.Message, num_bytes: int, now: float) -> ms.Message:
         """Add the measurements of the link to a message that is about to be sent with ``num_bytes`` of payload."""
@@ -251,8 +253,9 @@ class LearnerState:
             incarnation=self._incarnation,
             run_key=self.welcome.run_key,
             global_step=self.clock.global_step,
-            trained=Work(self.counters.steps, self.counters.tokens),
+            trained=self.counters.work,
             tokens_overwritten=self.counters.tokens_overwritten,
+            examples_overwritten=self.counters.examples_overwritten,
             step_seconds=self.counters.timer.step_seconds,
             fragments=tuple(fragment.saved() for fragment in self.fragments) if is_mergeable else (),
         )
@@ -406,8 +409,9 @@ class LearnerState:
         if saved is None or not message.accounted:
             return
         self.continued = saved
-        self.counters.steps, self.counters.tokens = saved.trained
+        self.counters.steps, self.counters.tokens, self.counters.examples = saved.trained
         self.counters.tokens_overwritten = saved.tokens_overwritten
+        self.counters.examples_overwritten = saved.examples_overwritten
         self.counters.timer.step_seconds = saved.step_seconds
         for fragment, stored, accounted in zip(self.fragments, saved.fragments, message.accounted, strict=True):
             fragment.restore(stored, accounted, saved.trained.steps)
@@ -475,6 +479,7 @@ class LearnerState:
         self.counters.loss = loss
         self.counters.learning_rate = learning_rate
         self.has_trained = True
+        self.counters.end_step(self.schedule, is_divisible=self._hello.step.num_parts > 1)
         self.counters.timer.step(now)
         self.phases.stepped_at = now
 
@@ -599,8 +604,7 @@ class LearnerState:
         Returns:
             The actions to perform, in order.
         """
-        self.counters.steps += steps
-        self.counters.tokens += tokens
+        self.counters.count(steps, tokens)
         overwritten_before = self.counters.tokens_overwritten
         actions: list[Action] = []
         for operation, live in done:
@@ -638,6 +642,7 @@ class LearnerState:
             update_id=f"{self._incarnation}/{ask.round.incarnation}.{ask.round.number}",
             steps=self.counters.steps - fragment.accounted_steps,
             tokens=self.counters.tokens - fragment.accounted_tokens,
+            examples=self.counters.examples - fragment.accounted_examples,
             anchor=cut.version,
             wire_format=ask.wire_format or self.welcome.wire_format,
             held_seconds=cut.held_seconds,
@@ -645,7 +650,7 @@ class LearnerState:
             diverged_at=cut.diverged_at,
             asked_at=ask.asked_at,
         )
-        fragment.last_sent = SentWork(ask.round, Work(self.counters.steps, self.counters.tokens))
+        fragment.last_sent = SentWork(ask.round, self.counters.work)
         return cut if cut.update.steps else fragment.encoded(None)
 
 

@@ -23,7 +23,7 @@ from hf_diloco.syncer.history.continuation import branched
 
 
 def create_branch(parent: RunDirectory, path: Path, outer_step: int) -> SavedRun:
-    """Create a run in ``path`` from the checkpoint of ``outer_step``, and return the parent's checkpoint.
+    """Create a run in ``path`` from the checkpoint of ``outer_step``, and return that checkpoint with its counts.
 
     The parent may be running. The branch has its settings, weights, outer momentum and position in the data, but a run
     id of its own, and neither its mirror nor its secrets. The directory appears only when it is complete.
@@ -40,14 +40,14 @@ def create_branch(parent: RunDirectory, path: Path, outer_step: int) -> SavedRun
             raise ConfigError(f"{path} already exists. Choose a new directory for the branch.")
         saved = run_at_step(parent, outer_step)
         with building(path) as temporary:
-            _write_branch(parent, saved, RunDirectory(temporary))
+            base = _write_branch(parent, saved, RunDirectory(temporary))
         flush(path.parent)
     except OSError as error:
         raise DiLoCoError(f"The branch cannot be written to {path}: {error}. Choose another directory.") from error
-    return saved
+    return base
 
 
-def _write_branch(parent: RunDirectory, saved: SavedRun, branch: RunDirectory) -> None:
+def _write_branch(parent: RunDirectory, saved: SavedRun, branch: RunDirectory) -> SavedRun:
     branch.upgrade()
     config = config_from_dict(parent.settings_of_run({}))
     branch.write_config(replace(config, mirror=None))
@@ -59,6 +59,7 @@ def _write_branch(parent: RunDirectory, saved: SavedRun, branch: RunDirectory) -
     if config.rollback_window_seconds:
         keep_as_hourly(branch, checkpoint)
     flush(branch.path)
+    return base
 
 
 def _copy_checkpoint(base: SavedRun, branch: RunDirectory) -> Path:

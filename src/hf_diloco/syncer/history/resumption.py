@@ -18,12 +18,13 @@ from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
-from hf_diloco.storage.run_length import Unit
+from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history import continuation
 from hf_diloco.syncer.history.extension import check_unit
+from hf_diloco.syncer.history.recipe_position import stored_recipe_step
 from hf_diloco.syncer.status.accounting import Ledger
 
 
@@ -144,14 +145,16 @@ class Resumption:
         if run_spec.config.total_tokens is not None:
             return self._resize_tokens(saved)
         reached = max([saved.facts.outer_step, *(merge.version.outer_step for merge in self.history.merges)])
+        position = f"step {reached:,}"
         if run_spec.length.unit is Unit.RECIPE_STEPS:
-            reached = round(run_spec.recipe_steps_after(self._tokens_merged(saved)) or reached)
+            reached = stored_recipe_step(saved, self.history)
+            position = f"step {reached:,} of its recipe, which is what this option counts"
         # An unchanged value can be outdated, because learners may have extended the run.
         if steps not in (None, run_spec.config.total_steps) and (
             steps != self._stored_steps() or (steps > reached and not run_spec.hello.steps_from_epochs)
         ):
             if steps <= reached:
-                raise ConfigError(f"--total-steps {steps} is too low: the run has reached step {reached:,}.")
+                raise ConfigError(f"--total-steps {steps} is too low: the run has reached {position}.")
             return run_spec.with_length(steps, is_explicit=True)
         epochs = math.nan
         with contextlib.suppress(OSError, ValueError):

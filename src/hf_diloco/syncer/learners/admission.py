@@ -7,7 +7,7 @@
 | The peak learning rate or the weight decay | It adopts the run's value if a factor can achieve that. A warning. |
 | The optimizer, the scheduler, its values or the warm-up | A warning |
 | The number of steps that its epochs take | Its schedule is stretched to that of the run. |
-| The batch size or the number of ranks | Nothing |
+| The batch size or the number of ranks | Nothing, or with a recipe a warning. See :mod:`.batch_choice`. |
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
-from hf_diloco.storage.run_length import Unit
+from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.differences import accepted_differences, libraries_note, model_mismatch, model_warnings

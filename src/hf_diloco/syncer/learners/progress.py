@@ -20,11 +20,12 @@ from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
-from hf_diloco.storage.run_length import Unit
+from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.admission import Admission, change_warning, difference_warning, stretch_of
+from hf_diloco.syncer.learners.batch_choice import BatchChoice
 from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -57,7 +58,8 @@ class SharedProgress:
         self._links = links
         self._tape = tape
         config = run_spec.config
-        self.recipe = Recipe(config, rounds.members, run_spec.hello.step) if config.recipe_learners else None
+        self.recipe = Recipe(config, rounds.members, run_spec.recipe) if run_spec.recipe else None
+        self._batch = BatchChoice(run_spec, self.recipe, ledger, tape, self._warn) if self.recipe else None
         self._schedules = Schedules(config, rounds.members, self.recipe)
         self._measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
         self._missed_stop = set(missed_stop)
@@ -104,14 +106,14 @@ class SharedProgress:
         if self.recipe is not None and not hello.step.is_scalable:
             optimizer = hello.training.optimizer if hello.training else "unknown"
             warnings.append(
-                f"--recipe-learners scales only Adam and Muon, so the optimizer of learner {learner_id} ({optimizer}) "
-                "keeps its settings. If the learners cannot divide the batch, adjust the rate with --lr-scale."
+                "--recipe-learners scales plain Adam, AdamW and Muon, but not other optimizers or variants such as "
+                f"schedule-free Adam. The optimizer of learner {learner_id} ({optimizer}) keeps its settings. If the "
+                "learners cannot divide the batch, adjust the rate with --lr-scale."
             )
         for warning in (*warnings, *admission.warnings):
-            if (hello.incarnation, warning) not in self._warned:
-                self._warned.append((hello.incarnation, warning))
-                self._tape.warn(warning, [learner_id])
-                self._links.send([learner_id], ms.Notice(text=warning))
+            self._warn(learner_id, warning)
+        if self._batch is not None:
+            self._batch.join(learner_id, hello)
         if hello.schedule is not None:
             schedule, at_step = hello.schedule
             self._tape.record(events.Scheduled(learner_id=learner_id, schedule=schedule, at_step=at_step))
@@ -122,11 +124,19 @@ class SharedProgress:
         self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, position))
         self._check_apart(learner_id, hello, now)
 
+    def _warn(self, learner_id: int, warning: str) -> None:
+        """Show a warning in the terminals of the syncer and of a learner, once for each of its processes."""
+        process = self._ledger.account(learner_id).incarnation
+        if (process, warning) not in self._warned:
+            self._warned.append((process, warning))
+            self._tape.warn(warning, [learner_id])
+            self._links.send([learner_id], ms.Notice(text=warning))
+
     def _check_apart(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         config, members = self._run_spec.config, self._rounds.members
         self._reported.pop(learner_id, None)
         if not (hello.global_step or hello.continues_checkpoint):
-            self._reported[learner_id] = Work(0, 0)
+            self._reported[learner_id] = Work()
         others = [one for one in self._rounds.members.working if one.steps and one.learner_id != learner_id]
         have_continued = any(now > other.linked_at + config.link_timeout_seconds for other in others)
         own_step = (
@@ -180,6 +190,8 @@ class SharedProgress:
         self._schedules.forget(learner_id)
         if self.recipe is not None:
             self.recipe.forget(learner_id)
+        if self._batch is not None:
+            self._batch.forget(learner_id)
         self._ended_early.discard(learner_id)
         self._apart.discard(learner_id)
 
@@ -199,7 +211,9 @@ class SharedProgress:
         now = time.monotonic()
         member, working = self._rounds.members[learner_id], self._rounds.members.working
         self._reviewed_at = now
-        self._count(learner_id, Work(report.steps, report.tokens), now)
+        if self._batch is not None and report.steps:
+            self._batch.record_step(learner_id)
+        self._count(learner_id, Work(report.steps, report.tokens, report.examples), now)
         if self.recipe is not None:
             self.recipe.review(self._rounds.outer_step)
         self._measure.estimate(working, now)
@@ -225,14 +239,9 @@ class SharedProgress:
     def _count(self, learner_id: int, trained: Work, now: float) -> None:
         previous = self._reported.get(learner_id)
         if previous is not None:
-            new = Work(max(trained.steps - previous.steps, 0), max(trained.tokens - previous.tokens, 0))
-            self._measure.record_work(learner_id, new)
-            self._measure.advance(new.tokens, now)
-        else:
-            if not self._run_spec.reported_tokens:
-                self._measure.record_work(learner_id, trained)
-            if learner_id not in self._apart:
-                self._measure.advance(trained.tokens, now)
+            self._measure.advance(trained.since(previous), now)
+        elif learner_id not in self._apart:
+            self._measure.advance(trained, now)
         self._reported[learner_id] = trained
         if not self._schedules.is_ahead(learner_id):
             self._missed_stop.discard(learner_id)

@@ -50,6 +50,7 @@ def participant(
         update_id=update.update_id,
         steps=update.steps,
         tokens=update.tokens,
+        examples=update.examples,
         at_step=update.at_step,
         anchor=update.anchor,
         tokens_trained=tokens_trained,
@@ -145,6 +146,8 @@ class Updates:
         message = arrived.update
         if message.steps < 0 or message.tokens < 0:
             raise MessageError(f"an update cannot have {message.steps} steps and {message.tokens} tokens")
+        if message.examples < 0:
+            raise MessageError(f"an update cannot have {message.examples} examples")
         if not message.steps:
             return message, None
         loss = self._ledger.account(arrived.learner_id).loss
@@ -153,7 +156,7 @@ class Updates:
         if verdict is None:
             return message, None
         self._refuse(arrived.learner_id, message, verdict)
-        return replace(message, steps=0, tokens=0), verdict
+        return replace(message, steps=0, tokens=0, examples=0), verdict
 
     def _refuse(self, learner_id: int, message: ms.Update, verdict: Verdict) -> None:
         self._ledger.account(learner_id).refuse(verdict, time.monotonic())

@@ -1,4 +1,4 @@
-"""Counts each learner's trained, merged and lost tokens for the status, the checkpoints and the report."""
+"""Counts each learner's tokens and examples for the progress, the status, the checkpoints and the report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
-from hf_diloco.storage.run_length import Unit
+from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_totals import Evaluation, Workload
 from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens
 from hf_diloco.syncer.status.bottleneck import RecentMerges
@@ -81,6 +81,10 @@ class Account:
     # The tokens that were trained at a measured speed, and the time that they took without pauses.
     num_timed_tokens: int = 0
     timed_seconds: float = 0.0
+    # These count examples as `trained`, `merged` and `dropped` count tokens. The last includes overwritten ones.
+    trained_examples: dict[str, int] = field(default_factory=dict)
+    merged_examples: dict[str, float] = field(default_factory=dict)
+    dropped_examples: dict[str, int] = field(default_factory=dict)
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -135,6 +139,7 @@ class Account:
         dropped = math.floor(progress.tokens_accounted - self.merged.get(self.incarnation, 0.0))
         if dropped > self._tokens_dropped(self.incarnation):
             self.dropped[self.incarnation] = dropped
+        self._count_examples(progress)
         if progress.phase_seconds:
             self.phase_seconds[self.incarnation] = progress.phase_seconds
         self.steps = progress.steps
@@ -142,6 +147,14 @@ class Account:
         self.global_step = progress.global_step
         self.paused_seconds = progress.paused_seconds
         self.loss = self.loss if progress.loss is None else progress.loss
+
+    def _count_examples(self, progress: Progress) -> None:
+        process = self.incarnation
+        self.trained_examples[process] = max(self.trained_examples.get(process, 0), progress.examples)
+        num_missing = math.floor(progress.examples_accounted - self.merged_examples.get(process, 0.0))
+        num_dropped = max(progress.examples_overwritten, num_missing)
+        if num_dropped > self.dropped_examples.get(process, 0):
+            self.dropped_examples[process] = num_dropped
 
     def trained_by(self, update_id: str) -> int:
         return self.trained.get(update_id.partition("/")[0], 0)
@@ -153,6 +166,19 @@ class Account:
         merged = self.merged[process] = self.merged.get(process, 0.0) + participant.tokens / num_fragments
         # The learner may have died before reporting its last steps, or the count may come from an older checkpoint.
         self.count_trained(process, max(participant.tokens_trained, math.floor(merged)))
+        self.merged_examples[process] = self.merged_examples.get(process, 0.0) + participant.examples / num_fragments
+
+    @property
+    def examples_merged(self) -> float:
+        """Number of examples whose updates were merged, averaged over the fragments."""
+        return sum(self.merged_examples.values())
+
+    @property
+    def examples_pending(self) -> float:
+        """Number of examples that the latest process still holds, and that can be merged later."""
+        process = self.incarnation
+        num_accounted = self.merged_examples.get(process, 0.0) + self.dropped_examples.get(process, 0)
+        return 0.0 if self.has_ended else max(self.trained_examples.get(process, 0) - num_accounted, 0.0)
 
     @property
     def tokens_trained(self) -> int:
@@ -374,6 +400,11 @@ class Ledger:
         return sum(account.tokens_merged for account in self.accounts.values())
 
     @property
+    def examples_merged(self) -> float:
+        """Number of examples in the global model."""
+        return sum(account.examples_merged for account in self.accounts.values())
+
+    @property
     def tokens(self) -> Tokens:
         """What became of the tokens in all accounts."""
         merged = sum(sum(account.merged.values()) for account in self.accounts.values())  # a fork adds up any rounding
@@ -399,6 +430,7 @@ class Ledger:
         self.num_merges = self.num_participants = 0
         for account in self.accounts.values():
             account.merged = {}
+            account.merged_examples = {}
         for merge in merges:
             self.add_merge(merge.participants)
 
@@ -426,6 +458,7 @@ class Ledger:
         total.num_learners += sign * account.num_learners
         total.trained = {"": total.tokens_trained + sign * account.tokens_trained}
         total.merged = {"": sum(total.merged.values()) + sign * sum(account.merged.values())}
+        total.merged_examples = {"": total.examples_merged + sign * account.examples_merged}
 
     def add_merge(self, participants: Sequence[events.Participant]) -> None:
         for participant in participants:

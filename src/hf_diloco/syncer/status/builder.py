@@ -16,10 +16,11 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
 from hf_diloco.storage.mirror.background import Mirror
-from hf_diloco.storage.run_length import Unit
+from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
+from hf_diloco.syncer.history.recipe_position import stored_recipe_step
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.run import RunCoordinator
 from hf_diloco.syncer.status.accounting import Ledger
@@ -111,6 +112,9 @@ def _from_checkpoint(saved: SavedRun, history: History, now: float) -> Status:
         step = max(step, saved.facts.global_step)
         status.coverage = saved.facts.coverage
     status.outer_step = min(step, status.total_steps or step)
+    if saved.run_spec.length.unit is Unit.RECIPE_STEPS:
+        status.recipe_steps = status.recipe_total_steps = int(saved.run_spec.length.amount)
+        status.recipe_step = min(stored_recipe_step(saved, history), status.recipe_steps)
     return status
 
 
@@ -121,7 +125,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.outer_step = run.outer_step
     status.progress = run.progress.share(now)
     status.total_epochs = run.run_spec.num_epochs
-    _describe_recipe(status, run.run_spec)
+    _describe_recipe(status, run, status.progress)
     if config.recipe_learners is None and all(member.steps for member in run.rounds.members.connected()):
         status.batch_tokens = [round(one.tokens / one.steps) for one in run.rounds.members.working if one.tokens]
     status.total_steps = run.run_spec.last_step
@@ -157,13 +161,22 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     return msgspec.structs.replace(status, **run.rounds.waits_for(now))
 
 
-def _describe_recipe(status: Status, run_spec: RunSpec) -> None:
-    if run_spec.length.unit is Unit.RECIPE_STEPS:
-        status.recipe_steps = run_spec.config.total_steps
-    first_step = run_spec.hello.resumed_at
-    reached = run_spec.recipe_steps_after(status.tokens.merged + status.tokens.pending)
-    if run_spec.reported_tokens and reached is not None and status.outer_step > first_step:
-        status.batch_growth = round((reached - first_step) / (status.outer_step - first_step), 2)
+def _describe_recipe(status: Status, run: RunCoordinator, progress: float) -> None:
+    recipe, length = run.run_spec.recipe, run.run_spec.length
+    if recipe is None:
+        return
+    status.recipe_batch_size = recipe.size if recipe.is_known else None
+    if length.unit is Unit.RECIPE_STEPS:
+        status.recipe_steps = status.recipe_total_steps = int(length.amount)
+    elif length.unit is Unit.EPOCHS:
+        status.recipe_total_steps = run.data.steps_in_batches_of(recipe.size) or None
+    if status.recipe_total_steps:
+        status.recipe_step = round(progress * status.recipe_total_steps)
+    num_examples = sum(one.examples_merged + one.examples_pending for one in run.ledger.accounts.values())
+    first = run.run_spec.hello
+    num_recipe_steps = recipe.step_after(num_examples) - first.recipe_step
+    if num_recipe_steps > 0 and status.outer_step > first.resumed_at:
+        status.batch_growth = round(num_recipe_steps / (status.outer_step - first.resumed_at), 2)
 
 
 def _rate(seconds_per_byte: float | None) -> float | None:

@@ -1,0 +1,38 @@
+"""Finds the recipe's batch and step in a stored run."""
+
+from __future__ import annotations
+
+from hf_diloco.protocol.recipe_batch import RecipeBatch
+from hf_diloco.storage.saved_run import History, SavedRun
+from hf_diloco.syncer.status.accounting import Ledger
+
+
+def stored_recipe(saved: SavedRun, history: History, ledger: Ledger) -> RecipeBatch | None:
+    """Return the batch of a run's recipe, if it has one. ``ledger`` holds the counts of ``saved`` and ``history``."""
+    recipe = history.recipe or saved.run_spec.recipe
+    if recipe is None or recipe.steps_per_token is None:
+        return recipe
+    # Format 7 counted no examples, so the count begins at the step that its tokens amount to.
+    num_steps = ledger.tokens_merged * recipe.steps_per_token or _steps_without_ratio(saved, history, ledger)
+    return recipe._replace(first_step=recipe.first_step + num_steps, is_settled=num_steps > 0, steps_per_token=None)
+
+
+def _steps_without_ratio(saved: SavedRun, history: History, ledger: Ledger) -> float:
+    """Estimate the recipe's steps in a run of format 7 whose syncer died before its second checkpoint."""
+    run_spec = saved.run_spec
+    if ledger.workload is None or not history.merges:
+        return 0.0
+    assert run_spec.config.recipe_learners is not None
+    if_undivided = ledger.workload.num_steps / run_spec.layout.num_fragments / run_spec.config.recipe_learners
+    num_global_steps = history.merges[-1].version.outer_step - ledger.workload.first_step
+    # Learners divide their steps so that a global step is one of the recipe, as far as their accumulation allows.
+    return min(max(num_global_steps, if_undivided / run_spec.hello.step.num_parts), if_undivided)
+
+
+def stored_recipe_step(saved: SavedRun, history: History) -> int:
+    """Return the step of its recipe that a stored run has merged."""
+    ledger = Ledger(saved.run_spec.layout.num_fragments)
+    ledger.restore(saved.facts, history, history.merges)
+    recipe = stored_recipe(saved, history, ledger)
+    assert recipe is not None
+    return round(recipe.step_after(ledger.examples_merged))
