@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from hf_diloco.errors import ConfigError
-from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.protocol.length import Unit
+from hf_diloco.storage.run_directory import RunDirectory
 
 
 def branch(

@@ -66,6 +66,9 @@ class Schedule(NamedTuple):
     momentum_power: float = 1.0
     recipe_steps: float = 0.0  # The recipe would take this many steps for the whole run. It is 0 if unknown.
     stands_by: float = 0.0  # With 1, the learner takes no more steps unless a later schedule needs it again.
+    # With a recipe, the learner counts its examples by these sizes. See protocol/learner/step_examples.py.
+    recipe_batch: float = 0.0
+    step_examples: float = 0.0  # A whole step of its script has this many.
 
     def mean_part(self, count: int) -> float:
         """Return how many of the batches or examples of its script's step the learner trains on average."""

@@ -15,13 +15,13 @@ from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
+from hf_diloco.protocol.length import Epochs, RecipeSteps, RunLength, Steps, Tokens, Unit
 from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
+from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.syncer.flow import min_num_fragments
 from hf_diloco.storage import events
-from hf_diloco.protocol.length import Epochs, RecipeSteps, RunLength, Steps, Tokens, Unit
-from hf_diloco.protocol.recipe_batch import RecipeBatch
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 _OPTIONAL = ("training_key", "estimated_steps", "decay_share")

@@ -25,7 +25,13 @@ from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, recipe_position, resumed, run_position
+from hf_diloco.integrations.shared.position import (
+    checkpoint_position,
+    forget_rolled_back,
+    recipe_position,
+    resumed,
+    run_position,
+)
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink

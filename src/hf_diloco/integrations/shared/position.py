@@ -38,7 +38,12 @@ def run_position(member: Membership) -> dict[str, Any]:
     position = {"position": member.feed.progress, "bookmark": member.feed.bookmark} if member.feed else {}
     if member.feed and member.feed.spec.can_regroup:  # a new run may count another number of positions per prompt
         position["num_copies"] = member.feed.spec.num_copies
-    return {"global_step": member.learner.global_step, "run_key": member.learner.run_key, **position, **_recipe_entries(member)}
+    return {
+        "global_step": member.learner.global_step,
+        "run_key": member.learner.run_key,
+        **position,
+        **_recipe_entries(member),
+    }
 
 
 def _recipe_entries(member: Membership) -> dict[str, Any]:

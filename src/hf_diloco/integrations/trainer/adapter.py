@@ -21,7 +21,12 @@ from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
-from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position, take_recipe_position
+from hf_diloco.integrations.shared.position import (
+    checkpoint_position,
+    forget_rolled_back,
+    run_position,
+    take_recipe_position,
+)
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer.accumulation import trainer_step

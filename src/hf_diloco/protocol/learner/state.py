@@ -35,7 +35,7 @@ from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, L
 from hf_diloco.protocol.learner.phases import PhaseTimer
 from hf_diloco.protocol.link_meter import LinkMeter, stamped
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.saved_work import SavedWork, SentWork, Work
+from hf_diloco.protocol.saved_work import SavedWork, SentWork
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.transitions import next_state
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from hf_diloco.algorithm.batch_scaling import Contributor, Scaling, batch_growth, divide_batch, scaling_for
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members, combined_work
@@ -30,19 +31,21 @@ class Recipe:
     Args:
         config: The run's settings, with ``recipe_learners``.
         members: The run's learners.
-        first: The step of the run's first learner.
+        batch: The batch of the recipe.
 
     Attributes:
         batch_size: The examples of one step of the recipe.
         growth: The current G.
     """
 
-    def __init__(self, config: SyncerConfig, members: Members, first: StepSpec) -> None:
+    def __init__(self, config: SyncerConfig, members: Members, batch: RecipeBatch) -> None:
         assert config.recipe_learners is not None
         self._config = config
         self._members = members
-        self._first = first
-        self.batch_size = config.recipe_learners * (first.num_examples or 1)
+        self._recipe_learners = config.recipe_learners
+        self._batch = batch
+        self.batch_size = batch.size
+        self._declared: dict[int, StepSpec] = {}
         self.growth = self._target_growth = 1.0
         self._learners: dict[int, _Learner] = {}
         self._planned_speeds: dict[int, float] = {}
@@ -51,11 +54,18 @@ class Recipe:
         # This is the largest number of learners that were connected at once. A resumed run begins with all it knows.
         self._fleet_size = len(members)
 
+    def set_batch(self, batch: RecipeBatch) -> None:
+        """Replace the batch of the recipe, which is divided again at the next global step."""
+        self._batch, self.batch_size = batch, batch.size
+        self._planned_speeds = {}
+        for who, learner in self._learners.items():
+            num_examples = batch.examples_of(self._declared[who], self._recipe_learners)
+            learner.spec = learner.spec._replace(num_examples=num_examples)
+
     def join(self, learner_id: int, spec: StepSpec, held: Schedule | None) -> None:
         """Register a connection. ``held`` is the schedule of a process that was connected before."""
-        # Without both sizes, the learner is taken to be like the first.
-        if not (spec.num_examples and self._first.num_examples):
-            spec = spec._replace(num_examples=self._first.num_examples or 1)
+        self._declared[learner_id] = spec
+        spec = spec._replace(num_examples=self._batch.examples_of(spec, self._recipe_learners))
         share = held.batch_share if held and spec.num_parts > 1 else 1.0
         learner = self._learners[learner_id] = _Learner(spec, share, share)
         self._fleet_size = max(self._fleet_size, len(self._learners))
@@ -82,6 +92,7 @@ class Recipe:
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""
         self._learners.pop(learner_id, None)
+        self._declared.pop(learner_id, None)
 
     def acknowledge(self, learner_id: int, schedule: Schedule) -> None:
         """Record the share that a learner now trains."""
@@ -131,6 +142,8 @@ class Recipe:
             momentum_power=scaling.momentum_power,
             batch_share=learner.wanted_share,
             batch_growth=self.growth,
+            recipe_batch=float(self.batch_size),
+            step_examples=float(learner.spec.num_examples),
         )
 
     def _relative_speeds(self) -> dict[int, float]:

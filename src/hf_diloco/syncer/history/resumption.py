@@ -12,13 +12,13 @@ from typing import Any
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, copy_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Version
 from hf_diloco.storage import events
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
-from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events

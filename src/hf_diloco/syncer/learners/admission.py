@@ -23,9 +23,9 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.declaration import resolve_declaration
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
-from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.differences import accepted_differences, libraries_note, model_mismatch, model_warnings

@@ -7,6 +7,7 @@ place. Choosing the first learner to complete a step instead would favor the one
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from hf_diloco.protocol.length import Unit
@@ -17,6 +18,8 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.status.accounting import Ledger
+
+logger = logging.getLogger(__name__)
 
 
 class BatchChoice:
@@ -100,6 +103,8 @@ class BatchChoice:
         self._tape.record(events.RecipeChosen(batch=batch))
         self._run_spec.recipe = batch
         self._recipe.set_batch(batch)
+        if batch.announcement:
+            logger.info("[syncer] %s", batch.announcement)
         if batch.size != previous_size:
             for learner_id in sorted(self._have_stepped):
                 text = f"Learner {learner_id} began with a recipe's batch of {previous_size:,} examples, but now"

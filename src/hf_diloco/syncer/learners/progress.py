@@ -11,6 +11,7 @@ from typing import TypeVar
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
@@ -20,7 +21,6 @@ from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
 from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
-from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Goodbye, Hello, Progress
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
-from hf_diloco.protocol.length import Unit
 from hf_diloco.storage.run_totals import Evaluation, Workload
 from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens
 from hf_diloco.syncer.status.bottleneck import RecentMerges

@@ -13,11 +13,10 @@ import msgspec
 import hf_diloco
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
 from hf_diloco.storage.mirror.background import Mirror
-from hf_diloco.protocol.length import Unit
-from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status
 from hf_diloco.syncer.history.recipe_position import stored_recipe_step
