@@ -130,6 +130,9 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     if kind.startswith("stream"):
         if kind == "stream-interrupted":
             assert after.total_steps == NUM_STREAM_STEPS
+        else:
+            assert (after.recipe_batch_size, after.recipe_total_steps) == (4, NUM_STREAM_STEPS)
+            assert after.coverage[0].num_trained == pytest.approx(4 * NUM_STREAM_STEPS, rel=0.05)
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
     elif release in BY_EPOCHS:
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]

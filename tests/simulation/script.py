@@ -29,7 +29,7 @@ from hf_diloco import DiLoCoPlugin
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
-from hf_diloco.integrations.shared.position import checkpoint_position, resumed
+from hf_diloco.integrations.shared.position import checkpoint_position, recipe_position, resumed
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
@@ -129,6 +129,7 @@ class Script:
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
+            recipe_position=recipe_position(saved),
             work_record=saved.get("work", ""),
             is_training=lambda _: True,
             source=None if self.scenario.data == "own" else lambda group: self._source(saved),

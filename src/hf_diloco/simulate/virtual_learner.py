@@ -27,6 +27,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.life_cycle import OVER
 from hf_diloco.protocol.learner.local_fragment import PendingUpdate
 from hf_diloco.protocol.learner.state import Operation, OperationKind
+from hf_diloco.protocol.learner.step_examples import StepRead
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.schedule import BatchCounter, Schedule
 from hf_diloco.simulate.real_size import Costs
@@ -369,6 +370,8 @@ class VirtualLearner:
         self.milestones.last_step_at = self._agenda.now
         if self._exchange.data is not None:
             self._exchange.data.read(self._batch)
+        else:
+            self.progress.counters.record_read(StepRead(round(self._batch_share * self.hello.step.num_examples)))
         self._exchange.step(getattr(self.model, "loss", None))
         self._boundary(steps=1, tokens=tokens)
         self._continue()
