@@ -7,7 +7,7 @@
 | The peak learning rate or the weight decay | It adopts the run's value if a factor can achieve that. A warning. |
 | The optimizer, the scheduler, its values or the warm-up | A warning |
 | The number of steps that its epochs take | Its schedule is stretched to that of the run. |
-| The batch size or the number of ranks | Nothing |
+| The batch size or the number of ranks | Nothing, or with a recipe a warning. See :mod:`.batch_choice`. |
 """
 
 from __future__ import annotations

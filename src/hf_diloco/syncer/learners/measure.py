@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from hf_diloco.protocol.length import Count, Unit, WorkDone
+from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.ending import RunPhase
@@ -40,11 +41,17 @@ class Measure:
         done = self._workload.recorded
         learner_ids = list(self._rounds.members) if learner_id is None else [learner_id]
         if learner_id is None:
-            done = WorkDone(tokens=Count(self._ledger.tokens_merged, limit=done.tokens.limit))
+            is_over = self._rounds.phase is not RunPhase.TRAINING
+            done = WorkDone(
+                tokens=Count(self._ledger.tokens_merged, limit=math.inf if is_over else done.tokens.limit),
+                examples=Count(self._ledger.examples_merged, limit=math.inf if is_over else done.examples.limit),
+            )
         accounts = [self._ledger.accounts[who] for who in learner_ids if who in self._ledger.accounts]
         self._record(
             WorkDone(
+                global_step=self._rounds.outer_step,
                 tokens=done.tokens.with_pending({one.learner_id: one.tokens_pending for one in accounts}),
+                examples=done.examples.with_pending({one.learner_id: one.examples_pending for one in accounts}),
                 data=self._data.read(self._rounds, now),
                 step_examples={**done.step_examples, **{who: self._step_examples(who) for who in learner_ids}},
             )
@@ -60,31 +67,11 @@ class Measure:
         """Count work that was trained as part of the run, and with it some that was trained apart from it."""
         recorded, done = self._workload.recorded, self._workload.done
         tokens = recorded.tokens._replace(limit=_raised_limit(done.tokens, work.tokens))
-        self._record(recorded._replace(tokens=tokens))
+        examples = recorded.examples._replace(limit=_raised_limit(done.examples, work.examples))
+        self._record(recorded._replace(tokens=tokens, examples=examples))
 
     def _record(self, done: WorkDone) -> None:
-        if self._rounds.phase is not RunPhase.TRAINING:
-            done = done._replace(tokens=done.tokens._replace(limit=math.inf))
-        done = done._replace(global_step=self._rounds.outer_step, examples=self._examples(done.tokens))
         self._rounds.record_work(self._run_spec.length, done, self._run_spec.last_step)
-
-    def _examples(self, tokens: Count) -> Count:
-        run_spec = self._run_spec
-        if self._recipe is None or not tokens.total:
-            return Count()
-        if not run_spec.reported_recipe_steps or not run_spec.reported_tokens:
-            # A syncer that died before its first checkpoint knows only the global step, until a learner reports.
-            num_steps = min(self._rounds.outer_step, run_spec.length.amount - 1) - run_spec.hello.resumed_at
-            return Count(num_steps * self._recipe.batch_size)
-        ratio = run_spec.reported_recipe_steps * self._recipe.batch_size / run_spec.reported_tokens
-        pending = {who: ratio * count for who, count in tokens.pending.items()}
-        return Count(ratio * tokens.merged, pending, ratio * tokens.limit)
-
-    def record_work(self, learner_id: int, work: Work) -> None:
-        """Record the steps and tokens of a learner since its last report, which convert tokens to recipe steps."""
-        if self._recipe is not None:
-            self._run_spec.reported_tokens += work.tokens
-            self._run_spec.reported_recipe_steps += work.steps * self._recipe.steps_per_step(learner_id)
 
     def position(self, member: Member | None, *, is_paused: bool = False) -> Schedule:
         """Return the progress to send to a learner, or to one that has yet to train. See :meth:`RunLength.position`."""
@@ -96,11 +83,11 @@ class Measure:
             decay_share=(self._run_spec.decay_share or math.ulp(1)) if self._decay_steps else 0.0,
         )
         position = length.position(done, extrapolated, is_paused=is_paused)
-        if self._recipe is None:
+        if self._recipe is None or self._run_spec.recipe is None:
             return position
         if length.unit is Unit.RECIPE_STEPS and not position.progress_per_step:
             position = position._replace(progress_per_step=self._recipe.growth / length.amount)
-        return position._replace(recipe_steps=self._recipe_steps(self._recipe))
+        return position._replace(recipe_steps=self._recipe_steps(self._run_spec.recipe))
 
     def _share_during_step(self, member: Member) -> float:
         """Return how far all learners advance the run while one of them takes a step."""
@@ -117,12 +104,15 @@ class Measure:
     def _share_per_second(self) -> float:
         return sum(map(self._workload.share_per_second, self._rounds.members.working))
 
-    def _recipe_steps(self, recipe: Recipe) -> float:
-        length = self._workload.length
+    def _recipe_steps(self, batch: RecipeBatch) -> float:
+        """Return how many steps the recipe would take for the whole run, or 0 if that is unknown."""
+        length, done = self._workload.length, self._workload.recorded
         if length.unit is Unit.EPOCHS:
-            return float(self._data.steps_in_batches_of(recipe.batch_size))
-        if length.unit is Unit.TOKENS:  # each change of this estimate costs a message to every learner
-            return float(f"{self._run_spec.recipe_steps_after(length.amount) or 0:.2g}")
+            return float(self._data.steps_in_batches_of(batch.size))
+        if length.unit is Unit.TOKENS and done.tokens.total:
+            num_steps = batch.step_after(length.amount * done.examples.total / done.tokens.total)
+            # Each change of this estimate costs a message to every learner.
+            return float(f"{num_steps:.2g}")
         return float(length.amount) if length.unit is Unit.RECIPE_STEPS else 0.0
 
     def estimate(self) -> None:
