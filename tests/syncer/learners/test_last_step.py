@@ -17,7 +17,7 @@ def test_run_does_not_end_before_its_latest_checkpoint(checkpoint_step, last_ste
     run_spec = SimpleNamespace(config=SyncerConfig(total_tokens=104), length=Tokens(104), last_step=40)
     rounds = Rounds(run_spec.config, incarnation=1, now=0.0)
     rounds.outer_step = 31
-    ledger = SimpleNamespace(accounts={}, tokens_merged=104)
+    ledger = SimpleNamespace(accounts={}, tokens_merged=104, examples_merged=0)
     data = SimpleNamespace(read=lambda *_: DataRead())
     SharedProgress(run_spec, rounds, ledger, data, None, None).end(checkpoint_step)
     assert run_spec.estimated_steps == last_step
