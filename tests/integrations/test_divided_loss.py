@@ -76,7 +76,7 @@ def train(run, tmp_path, monkeypatch):
             share = mean_batches / ACCUMULATION
             monkeypatch.setattr(Recipe, "adapt", lambda self, who, schedule: schedule._replace(batch_share=share))
             divided = run(recipe_learners=1, num_fragments=1)
-            trainer.add_callback(DiLoCoCallback(plugin(0), link=lambda: divided.hub.connect(0)))
+            DiLoCoCallback(plugin(0), link=lambda: divided.hub.connect(0)).attach(trainer)
             divided.train(trainer)
         return [entry["loss"] for entry in trainer.state.log_history if "loss" in entry], torch.stack(gradients.values)
 

@@ -7,9 +7,10 @@ import torch
 from test_attached_loop import Script, accelerator, assert_holds_global, linear  # noqa: F401
 from test_distributed_data import batches, learner, reads, stream, table
 from torch.utils.data import DataLoader
-from trainers import make_trainer
+from trainers import make_trainer, plugin
 from transformers import Trainer, TrainerCallback
 
+from hf_diloco import DiLoCoCallback
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.trainer.accumulation import trainer_step
 from hf_diloco.protocol.length import RecipeSteps
@@ -69,6 +70,16 @@ def test_divided_step_equals_that_of_a_script_with_less_accumulation(run):
     torch.testing.assert_close(divided.model.state_dict(), plain.model.state_dict(), atol=1e-5, rtol=0)
 
 
+def test_trainer_with_a_limited_epoch_loop_does_not_run_out_of_steps(run, monkeypatch):
+    # No second learner trains the rest of each step.
+    monkeypatch.setattr(Recipe, "adapt", lambda self, learner_id, schedule: schedule._replace(batch_share=0.75))
+    run = run(recipe_learners=1)
+    trainer = learner(run, None, table(64), gradient_accumulation_steps=4, num_train_epochs=1)
+    trainer.add_callback(DiLoCoCallback(plugin(0), link=lambda: run.hub.connect(0)))
+    run.train(trainer)
+    assert reads(trainer) == dict.fromkeys(range(64), 1)
+
+
 def test_two_learners_begin_with_half_a_step_each_and_share_the_epoch(run):
     run = run(recipe_learners=1, expected_learners=2)
     trainers = [learner(run, who, table(200), gradient_accumulation_steps=4, num_train_epochs=1) for who in range(2)]
@@ -85,7 +96,7 @@ def test_one_learner_trains_the_examples_of_a_recipe_for_four(run):
     trainer.add_callback(steps := Steps())
     run.train(trainer)
     assert reads(trainer).total() == 5 * 4 * 4
-    assert set(steps.settings) == {(1e-3 / 2, 0.9**0.25, 0.999)}
+    assert set(steps.settings) == {(1e-3 / 2, 0.9, 0.999)}
     assert trainer.optimizer.param_groups[0]["betas"] == (0.9, 0.999)
     assert steps.last_steps == steps.saved_steps == [20]
     status = run.syncer.status()
@@ -129,7 +140,7 @@ def train_epochs(script, train_on=Script.train_on):
 @pytest.mark.usefixtures("half_batch")
 def test_divided_loop_has_the_gradients_of_a_loop_with_less_accumulation(run, accelerator, monkeypatch):  # noqa: F811
     # No second learner trains the other half, which the loop would make up for.
-    monkeypatch.setattr(StepBudget, "share_by_epochs", lambda self, schedule, progress: schedule.batch_share)
+    monkeypatch.setattr(StepBudget, "share_with_reserve", lambda self, schedule, progress: schedule.batch_share)
     run = run(recipe_learners=1, wire_format="fp32")
     plain = train_epochs(Script(accelerator(gradient_accumulation_steps=2), constant))
     divided = train_epochs(Script(accelerator(run, length={"num_epochs": 2}, gradient_accumulation_steps=4), constant))

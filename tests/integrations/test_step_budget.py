@@ -23,20 +23,22 @@ def test_examples_end_with_the_last_step_although_speeds_are_misjudged_and_work_
     num_trained = 0
     for step in range(NUM_STEPS):
         num_trained -= num_lost * (step == 170)
-        num_trained += StepBudget(NUM_STEPS, step).share_by_steps(schedule_at(step, num_trained)) * (1 + others_speed)
+        num_trained += StepBudget(NUM_STEPS, step).share_until_last_step(schedule_at(step, num_trained)) * (
+            1 + others_speed
+        )
     assert num_trained == pytest.approx(NUM_STEPS, abs=2)
 
 
 def test_run_by_epochs_leaves_steps_for_work_that_is_lost_at_its_end():
     budget, num_trained = StepBudget(NUM_STEPS, 0), 0
     while num_trained < NUM_STEPS:
-        share = budget.share_by_epochs(HALF, num_trained / NUM_STEPS)
+        share = budget.share_with_reserve(HALF, num_trained / NUM_STEPS)
         assert 0.5 <= share < 0.6
         num_trained += 2 * share
         budget.num_taken += 1
     num_trained -= 20
     while budget.num_left:
-        share = budget.share_by_epochs(HALF._replace(batch_share=1), num_trained / NUM_STEPS)
+        share = budget.share_with_reserve(HALF._replace(batch_share=1), num_trained / NUM_STEPS)
         assert share <= MAX_SHARE
         num_trained += share
         budget.num_taken += 1
@@ -46,8 +48,8 @@ def test_run_by_epochs_leaves_steps_for_work_that_is_lost_at_its_end():
 @pytest.mark.parametrize(("lag", "is_awaited"), [(0, False), (10, True), (11, False)])
 def test_only_a_loop_that_is_nearly_in_step_aims_for_its_own_last_step(lag, is_awaited):
     assert StepBudget(NUM_STEPS, NUM_STEPS - lag).is_nearly_spent == is_awaited
-    assert (StepBudget(NUM_STEPS, 100 - lag).share_by_steps(schedule_at(100, 100)) < 0.5) == is_awaited
+    assert (StepBudget(NUM_STEPS, 100 - lag).share_until_last_step(schedule_at(100, 100)) < 0.5) == is_awaited
 
 
 def test_loop_that_has_passed_its_planned_steps_keeps_its_share():
-    assert StepBudget(NUM_STEPS, NUM_STEPS).share_by_epochs(HALF, 0.5) == 0.5
+    assert StepBudget(NUM_STEPS, NUM_STEPS).share_with_reserve(HALF, 0.5) == 0.5

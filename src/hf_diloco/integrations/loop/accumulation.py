@@ -98,8 +98,10 @@ class DividedAccumulation:
         if feed is None:
             return schedule.batch_share
         if self._member.is_by_epochs:
-            return self._budget.share_by_epochs(schedule, feed.latest_progress / feed.spec.limit)
-        return self._budget.share_by_steps(schedule) if self._member.learner.recipe_steps else schedule.batch_share
+            return self._budget.share_with_reserve(schedule, feed.latest_progress / feed.spec.limit)
+        return (
+            self._budget.share_until_last_step(schedule) if self._member.learner.recipe_steps else schedule.batch_share
+        )
 
     def _keep_whole(self) -> None:
         if self.is_divisible:

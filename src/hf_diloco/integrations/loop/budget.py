@@ -43,13 +43,13 @@ class StepBudget:
         """Whether so few steps are left that a complete run should wait for them, and for a save at the last one."""
         return 0 < self.num_left <= self._num_tolerated
 
-    def share_by_epochs(self, schedule: Schedule, progress: float) -> float:
-        """Return the share of the next step in a run by epochs, which ends the loop even if it has steps left."""
+    def share_with_reserve(self, schedule: Schedule, progress: float) -> float:
+        """Return the share of the next step for a loop that ends with the run, as it does in a run by epochs."""
         num_reserved = min(self._num_tolerated, _MAX_RESERVE_STEPS)
         num_missing = (1 - progress) * schedule.recipe_steps + num_reserved - self.num_left
         return _corrected(schedule, max(num_missing, 0), self.num_left)
 
-    def share_by_steps(self, schedule: Schedule) -> float:
+    def share_until_last_step(self, schedule: Schedule) -> float:
         """Return the share of the next step in a run by steps, whose examples should last until the loop's end."""
         num_run_steps = (1 - schedule.progress) * schedule.recipe_steps
         # The run does not wait for a loop that is far behind.

@@ -17,6 +17,7 @@ from transformers import Trainer, TrainerControl, TrainerState
 from hf_diloco.data.partition.iterables import selects_by_content
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
+from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
@@ -24,7 +25,7 @@ from hf_diloco.integrations.trainer.accumulation import DividedLoss
 from hf_diloco.integrations.trainer.checkpoints import saved_position
 from hf_diloco.integrations.trainer.length import trainer_phases
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
-from hf_diloco.protocol.schedule import BatchCounter
+from hf_diloco.protocol.schedule import BatchCounter, Schedule
 
 
 def trainer_source(trainer: Trainer, dataloader: Any, group: dist.ProcessGroup | None = None) -> Source:
@@ -99,6 +100,7 @@ class TrainerData:
         self._ends_epochs = ends_epochs
         self._epoch = self._feed.next_epoch
         self._num_batches = 0
+        self._num_own_steps = trainer.args.max_steps if trainer.args.max_steps > 0 else trainer.state.max_steps
         self._batch_counter = BatchCounter()
         self._loss = DividedLoss(trainer, hooks) if member.learner.has_recipe else None
         self._first_step, self._first_progress = trainer.state.global_step, self._feed.progress
@@ -127,11 +129,22 @@ class TrainerData:
         steps_left = math.ceil((self._feed.spec.limit - self._feed.progress) / max(examples_per_step, 1))
         state.max_steps = state.global_step + max(steps_left, 2)  # so that Trainer does not stop after the next step
 
+    def _schedule(self) -> Schedule:
+        schedule = self._member.learner.schedule
+        if self._ends_epochs or self._member.learner.total_tokens:
+            return schedule
+        # After `add_callback`, Trainer's epoch loop keeps its limit, so its steps are counted like those of any loop.
+        budget = StepBudget(self._num_own_steps, self._trainer.state.global_step)
+        progress = (
+            self._feed.latest_progress / self._feed.spec.limit if self._member.is_by_epochs else schedule.progress
+        )
+        return schedule._replace(batch_share=min(budget.share_with_reserve(schedule, progress), 1.0))
+
     def _get_batch_samples(
         self, original: Callable[..., Any], epoch_iterator: Any, num_batches: int, *args: Any, **kwargs: Any
     ) -> tuple[list[Any], Any]:
         inputs: list[Any] = []
-        schedule = self._member.learner.schedule
+        schedule = self._schedule()
         num_wanted = num_batches
         if schedule.batch_share < 1:
             accumulation = self._trainer.args.gradient_accumulation_steps
