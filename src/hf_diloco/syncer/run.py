@@ -24,6 +24,7 @@ from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
+from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.warning import Warn
@@ -42,6 +43,7 @@ from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+from hf_diloco.syncer.history.recipe_position import stored_recipe
 from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
@@ -51,7 +53,6 @@ from hf_diloco.syncer.learners.constants import ConstantsService
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
 from hf_diloco.syncer.learners.evictions import Evictions, eviction_notice
 from hf_diloco.syncer.learners.progress import SharedProgress
-from hf_diloco.syncer.learners.workload import RunWorkload
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 from hf_diloco.syncer.merge.updates import Updates
 from hf_diloco.syncer.pump import EventPump
@@ -129,13 +130,12 @@ class RunCoordinator:
             recovered=recovered,
             now=time.monotonic(),
             remote_fragments=self.state.remote,
-            completion=lambda member, now: self.progress.completion(member, now),
-            workload=RunWorkload(run_spec, self.data, lambda: self.progress.measure),
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
+        self.possible_end = PossibleEnd(self.rounds.members, run_spec.num_epochs)
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
-        self.progress: SharedProgress = SharedProgress(
+        self.progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
         self.hangs = self.rounds.hangs
@@ -156,6 +156,7 @@ class RunCoordinator:
         self._updates.detector.restore(saved.facts.norms, recovery.norms())
         if history.training is not None:
             self.run_spec.set_training(history.training)
+        self.run_spec.recipe = stored_recipe(saved, history, self.ledger)
         self._lost_until = recovery.lost_until
         return recovery.protocol
 
@@ -276,6 +277,7 @@ class RunCoordinator:
         self._constants.forget(learner_id)
         self.progress.forget(learner_id)
         self._shards.close_session(learner_id)
+        self._count_work()
         self._handle(learner_id, goodbye)
         waits_for = self.rounds.waits_for(time.monotonic())
         if waits_for and self.rounds.started:
@@ -313,6 +315,11 @@ class RunCoordinator:
                 self.progress.acknowledge(learner_id, message)
             case ms.WholeSteps() if self.progress.recipe is not None:
                 self.progress.recipe.keep_whole(learner_id)
+            case ms.MayEnd():
+                self._handle(learner_id, message)
+                share = self.rounds.workload.share()
+                for answer in self.possible_end.answer(learner_id, message, self.rounds.current, share):
+                    self._links.send(*answer)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
                 self._handle(learner_id, self.progress.take_data_report(learner_id, message))
@@ -362,6 +369,7 @@ class RunCoordinator:
         if has_discarded and self.run_spec.config.on_arrival == "carry":  # `overwrite` discards steps by design
             self.data.rejected(learner_id)
         self._count_tokens(learner_id, message)
+        self._count_work(learner_id)
         self._handle(learner_id, message)
         self._perform(self.progress.review(learner_id, message))
         self.evaluations.request_if_due(self.outer_step)
@@ -395,6 +403,7 @@ class RunCoordinator:
             update, verdict = self._updates.classify(arrived, self.rounds.verdict)
             if verdict is not None:
                 self.data.rejected(arrived.learner_id)
+                self._count_work(arrived.learner_id)
                 if not verdict.resets and self._updates.detector.is_on_probation(arrived.learner_id):
                     self.rounds.repeat_final_round(update.fragment_index)  # no later update would include these steps
             self._handle(arrived.learner_id, update)
@@ -428,6 +437,9 @@ class RunCoordinator:
         member = self.rounds.members.get(learner_id)
         return member is not None and member.connection in LINKED
 
+    def _count_work(self, learner_id: int | None = None) -> None:
+        self.progress.measure.count(time.monotonic(), learner_id)
+
     def _handle(self, learner_id: int, message: ms.Message) -> None:
         self._perform(self.rounds.handle(learner_id, message, time.monotonic()))
 
@@ -438,6 +450,7 @@ class RunCoordinator:
     def tick(self) -> None:
         """Execute any protocol actions that are due, such as timeouts."""
         now = time.monotonic()
+        self._count_work()
         actions = self.rounds.tick(now)
         for learner_id in self.hangs.hung:
             self.data.revoke(learner_id)
@@ -482,6 +495,7 @@ class RunCoordinator:
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
             self.data.record_merge(merge)
+            self._count_work()
             self.checkpointer.record_merge(merge)
             if merge.participants:
                 self.health.record_merge(merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited)
@@ -510,6 +524,7 @@ class RunCoordinator:
                     self._links.drop(action.old_id, reason)  # which empties its queue
                 case RetireLearner():
                     self.ledger.retire(action.learner_id)
+                    self._count_work()
                     self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
                     self._updates.drop()  # now, because a shard that restarts during the save forgets the update
@@ -608,6 +623,8 @@ class RunCoordinator:
             for member in self.rounds.members.connected():
                 self.ledger.account(member.learner_id).record_end(member.standing)
             self.ledger.end()
+            if num_epochs := self.possible_end.end(self.rounds.workload.share()):
+                self.data.end_after(num_epochs)
             self.progress.end(self.checkpointer.latest_step())
             self.progress.tell_latecomers()
             self.data.warn_if_unread()
