@@ -12,6 +12,7 @@ from transformers.utils import chat_template_utils
 
 from hf_diloco.errors import ConfigError, SyncerUnreachableError
 from hf_diloco.integrations.shared import run_date
+from hf_diloco.integrations.shared.rank_store import RankStore
 from hf_diloco.links.port.inquiry import Answer
 from hf_diloco.storage import events
 from hf_diloco.storage.tape import Tape, begin_after
@@ -83,6 +84,54 @@ def test_missing_syncer_is_an_error_only_before_training(ask, monkeypatch):
     run_date.stop_asking_for_date()
     assert render() > DATE
     assert ask.call_count == 1
+
+
+@pytest.fixture
+def store(monkeypatch):
+    """Give the learner two ranks, let each wait take a minute of virtual time, and return the ranks' store."""
+    texts = {}
+    store = Mock(publish=Mock(side_effect=texts.__setitem__), read=Mock(side_effect=texts.get))
+    monkeypatch.setattr(RankStore, "find", lambda: store)
+    sleep = Mock()
+    monkeypatch.setattr(run_date, "time", Mock(monotonic=lambda: 60 * sleep.call_count, sleep=sleep))
+    return store
+
+
+@pytest.mark.parametrize("source", ["syncer", "variable", "no date", "token in the script"])
+def test_rank_0_passes_its_date_on(ask, store, monkeypatch, caplog, source):
+    with monkeypatch.context() as first:
+        first.setattr(run_date, "_dates", {})
+        if source != "syncer":
+            ask.return_value = Answer({"run_date": None}, 0, 0)
+        if source == "variable":
+            first.setenv("HF_DILOCO_RUN_DATE", DATE)
+        if source == "token in the script":
+            first.delenv("HF_DILOCO_TOKEN")
+        texts = [render(), render()]
+    ask.reset_mock()
+    monkeypatch.setenv("RANK", "1")
+    assert {text == DATE for text in (*texts, render())} == {source in ("syncer", "variable")}
+    assert (store.publish.call_count, ask.call_count, caplog.text) == (1, 0, "")
+
+
+@pytest.mark.parametrize("lacks", ["token", "route"])
+@pytest.mark.parametrize(("num_minutes", "arrives"), [(25, True), (26, False)])
+def test_second_node_waits_for_a_slow_rank_0(ask, store, monkeypatch, caplog, lacks, num_minutes, arrives):
+    monkeypatch.setenv("RANK", "1")
+    if lacks == "token":
+        monkeypatch.delenv("HF_DILOCO_TOKEN")
+    else:
+        ask.side_effect = ConnectionRefusedError()
+    store.read.side_effect = [None] * num_minutes + [DATE]
+    assert (render() == DATE) == arrives
+    assert ("the same HF_DILOCO_RUN_DATE" in caplog.text) == (not arrives)
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_rank_that_reaches_the_syncer_needs_no_other_rank(ask, store, monkeypatch, has_store):
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setattr(RankStore, "find", lambda: store if has_store else None)
+    assert (render(), run_date.time.sleep.call_count) == (DATE, 0)
 
 
 @pytest.mark.parametrize("stored", [DATE, None])

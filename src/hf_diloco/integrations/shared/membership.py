@@ -28,6 +28,7 @@ from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
+from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.run_date import stop_asking_for_date, use_run_date
 from hf_diloco.integrations.shared.schedules import ScheduleFollower
@@ -51,7 +52,6 @@ from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 
-_RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
 _IN_SHUTDOWN = ("finish", "leave", "drain", "depart", "keep_global", "abandons_step", "abandons_evaluation")
 
@@ -62,8 +62,7 @@ if os.environ.get("HF_DILOCO_SYNCER"):
 
 def check_token(plugin: DiLoCoPlugin) -> None:
     """Validate the auth token on rank 0, so that ``ConfigError`` is raised before the model is loaded."""
-    rank = next((os.environ[name] for name in _RANK_NAMES if name in os.environ), "0")
-    if rank == "0":
+    if is_first_rank():
         read_token(plugin.read_token())
 
 

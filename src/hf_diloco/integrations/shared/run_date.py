@@ -3,10 +3,12 @@
 The templates of Llama 3.2, SmolLM3 and gpt-oss write the date into every example. A learner in another time zone, or
 one that restarts after midnight, would otherwise have other tokens than the run, and pack them into other rows. A
 script prepares its data before it joins, so the date is read from the syncer's status when a template first needs it.
+Only rank 0 must be able to reach the syncer, and it passes the date on to the other ranks.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -15,8 +17,9 @@ from datetime import date, datetime, tzinfo
 from typing import Any
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import ConfigError, JoinError, SyncerUnreachableError
+from hf_diloco.errors import ConfigError, DiLoCoError, JoinError, SyncerUnreachableError
 from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.integrations.shared.rank_store import RankStore, is_first_rank
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +27,9 @@ RUN_DATE = "HF_DILOCO_RUN_DATE"
 
 _REQUEST_SECONDS = 30.0
 _RETRY_SECONDS = 1.0
+# Rank 0 may still be downloading its model. If it uses no template, it waits 30 minutes for the other ranks.
+_FIRST_RANK_SECONDS = 25 * 60.0
+_STORE_KEY = "hf-diloco/run-date"
 
 _dates: dict[str, date | None] = {}  # by the address of the syncer
 
@@ -68,6 +74,18 @@ def _run_date() -> date | None:
     address = os.environ.get("HF_DILOCO_SYNCER")
     if not address:
         return None
+    day = _find_date(address)
+    if is_first_rank() and (store := RankStore.find()):
+        _publish_once(store, day)
+    return day
+
+
+@functools.cache
+def _publish_once(store: RankStore, day: date | None) -> None:
+    store.publish(_STORE_KEY, day.isoformat() if day else "")
+
+
+def _find_date(address: str) -> date | None:
     if given := os.environ.get(RUN_DATE):
         try:
             return date.fromisoformat(given)
@@ -75,7 +93,8 @@ def _run_date() -> date | None:
             raise ConfigError(f"{RUN_DATE}={given!r} is not a date. Write it as YYYY-MM-DD.") from None
     if address not in _dates:
         try:
-            text = _fetch_status(DiLoCoPlugin()).get("run_date")
+            plugin = DiLoCoPlugin()
+            text = _fetch_date(plugin) if is_first_rank() else _receive_date(plugin)
         except ConfigError:  # This is raised again when the learner joins, unless the script has its own settings.
             return None
         _dates[address] = date.fromisoformat(text) if text else None
@@ -84,21 +103,61 @@ def _run_date() -> date | None:
     return _dates.get(address)
 
 
-def _fetch_status(plugin: DiLoCoPlugin) -> dict[str, Any]:
-    """Return the run's status. Raise ``JoinError`` if the syncer rejects the token or does not answer in time."""
+def _ask_syncer(plugin: DiLoCoPlugin) -> str | None:
+    """Return the run's date, an empty text if it has none, or ``None`` while the syncer is loading its run."""
     # Every process of a learner imports this module, and few need a connection.
     from hf_diloco.links.port.inquiry import ask
     from hf_diloco.links.port.token import read_token
 
-    token = read_token(plugin.read_token())
+    status = ask(*plugin.address, read_token(plugin.read_token()), _REQUEST_SECONDS).status
+    return (status.get("run_date") or "") if status else None
+
+
+def _receive_date(plugin: DiLoCoPlugin) -> str:
+    """Wait for the date on a rank other than 0. Warn and return an empty text if it does not arrive."""
+    store = RankStore.find()
+    wait_seconds = _FIRST_RANK_SECONDS if store else plugin.join_timeout_seconds
+    began_at = time.monotonic()
+    has_reported = False
+    while True:
+        text = store.read(_STORE_KEY) if store else None
+        if text is None:
+            # A rank that has the token and a route need not wait for rank 0, which reports any errors of the syncer.
+            with contextlib.suppress(DiLoCoError, OSError, EOFError, ValueError):
+                text = _ask_syncer(plugin)
+        if text is not None:
+            return text
+
+        waited_seconds = time.monotonic() - began_at
+        if waited_seconds >= wait_seconds:
+            logger.warning(
+                "[learner %d] This rank did not get the run's date from rank 0, so its chat template uses today's. "
+                "To keep the ranks' examples equal, give every node the same %s=YYYY-MM-DD.",
+                plugin.learner_id,
+                RUN_DATE,
+            )
+            return ""
+        if waited_seconds >= plugin.join_timeout_seconds and not has_reported:
+            has_reported = True
+            logger.warning(
+                "[learner %d] waiting up to %.0f s for the run's date from rank 0. %s=YYYY-MM-DD avoids this wait.",
+                plugin.learner_id,
+                wait_seconds,
+                RUN_DATE,
+            )
+        time.sleep(_RETRY_SECONDS)
+
+
+def _fetch_date(plugin: DiLoCoPlugin) -> str:
+    """Wait for the date on rank 0. Raise ``JoinError`` if the syncer rejects the token or does not answer in time."""
     answered_at = time.monotonic()
     has_reported = False
     while True:
         try:
-            if status := ask(*plugin.address, token, _REQUEST_SECONDS).status:
-                return status
+            if (text := _ask_syncer(plugin)) is not None:
+                return text
             answered_at = time.monotonic()  # The syncer is still loading its run.
-        except JoinError:
+        except (ConfigError, JoinError):
             raise
         except (OSError, EOFError, ValueError) as error:
             if time.monotonic() - answered_at >= plugin.join_timeout_seconds:
