@@ -18,6 +18,8 @@ from hf_diloco.model.residuals import changes_base
 _PREFIXES = {"diffusers.models.unets.": "unet.", "diffusers.models.transformers.": "transformer."}
 _LORA_TENSORS = (".lora_A.weight", ".lora_B.weight", ".lora_B.bias", ".lora_magnitude_vector")
 _LORA_FILE = "pytorch_lora_weights.safetensors"
+# A pipeline that is given a directory loads any file whose name ends like the first, so this name must not.
+_UNSCALED_FILE = "lora_adapter.safetensors"
 
 
 def is_diffusers_model(model: nn.Module) -> bool:
@@ -44,23 +46,43 @@ def save_diffusers_config(model: Any, kind: type, root: Path, part: ModelPart) -
     return replace(part, weights_name="diffusion_pytorch_model.safetensors")
 
 
+def with_unscaled_adapter(model: Any, part: ModelPart) -> tuple[ModelPart, ...]:
+    """Return ``part``, and for an adapter also the file of ``save_lora_adapter``, which suits further training.
+
+    One file cannot serve every loader. Pipelines need a prefix on the names of tensors and settings, whereas
+    ``load_lora_adapter(prefix=None)`` fails on any such setting, and with ``hotswap`` on any such tensor.
+    """
+    if adapter := injected_adapter(model):
+        unscaled = replace(part, weights_name=_UNSCALED_FILE, scales={}, notice=None)
+        return part, replace(unscaled, adapter_names=_tensor_names(model), metadata=_metadata(model, adapter))
+    return (part,)
+
+
+def _tensor_names(model: Any) -> dict[str, str]:
+    saved = adapter_file_names(model) or {}
+    return {in_file.removeprefix("base_model.model."): name for in_file, name in saved.items()}
+
+
+def _metadata(model: Any, adapter: str) -> dict[str, str]:
+    settings = model.peft_config[adapter].to_dict()
+    return {"lora_adapter_metadata": json.dumps(settings, default=sorted, sort_keys=True)}
+
+
 def _adapter_part(model: Any, adapter: str, part: ModelPart) -> ModelPart:
     """Describe a file that both ``pipeline.load_lora_weights`` and ``model.load_lora_adapter(prefix=None)`` load.
 
     The first reads only names with a prefix and the second only names without, so each tensor is stored under both.
     No stored configuration suits both. Without one, diffusers assumes a scaling of 1, so ``lora_B`` includes it.
     """
-    saved = adapter_file_names(model) or {}
-    names = {in_file.removeprefix("base_model.model."): name for in_file, name in saved.items()}
+    names = _tensor_names(model)
     config = model.peft_config[adapter]
     prefix = _pipeline_prefix(model)
     if prefix is None or _needs_config(config, names):
-        metadata = {"lora_adapter_metadata": json.dumps(config.to_dict(), default=sorted, sort_keys=True)}
         notice = (
             "pipeline.load_lora_weights() ignores this kind of adapter. Load it into its model with "
             f'load_lora_adapter(path, prefix=None, weight_name="{_LORA_FILE}").'
         )
-        return replace(part, adapter_names=names, metadata=metadata, notice=notice)
+        return replace(part, adapter_names=names, metadata=_metadata(model, adapter), notice=notice)
     names |= {prefix + in_file: name for in_file, name in names.items()}
     scales = {}
     for in_file, name in names.items():

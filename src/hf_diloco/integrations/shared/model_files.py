@@ -18,7 +18,11 @@ from transformers import PreTrainedModel
 from transformers.dynamic_module_utils import custom_object_save
 
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
-from hf_diloco.integrations.shared.diffusers_model import is_diffusers_model, save_diffusers_config
+from hf_diloco.integrations.shared.diffusers_model import (
+    is_diffusers_model,
+    save_diffusers_config,
+    with_unscaled_adapter,
+)
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.preprocessors import find_preprocessors
 from hf_diloco.integrations.shared.saves import unguarded
@@ -89,9 +93,10 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
             parts = save_without_weights(model, root, _save_config)
             model = next((module for module in model.modules() if isinstance(module, PreTrainedModel)), model)
         elif isinstance(model, ModelGroup):
-            parts = tuple(_save_part(one, root, name, f"{name}.") for name, one in model.items())
+            for name, one in model.items():
+                parts += _save_parts(one, root, name, f"{name}.")
         elif is_diffusers_model(model) or _has_hub_mixin(model):
-            parts = (_save_part(model, root, "", ""),)
+            parts = _save_parts(model, root, "", "")
         else:
             _save_config(model, root)
         for preprocessor in preprocessors:
@@ -107,16 +112,17 @@ def _collect(parameters: ModelParameters, preprocessors: Sequence[Any]) -> dict[
     return {**files, NOTES_FILE: notes.to_bytes()}
 
 
-def _save_part(model: nn.Module, root: Path, directory: str, prefix: str) -> ModelPart:
+def _save_parts(model: nn.Module, root: Path, directory: str, prefix: str) -> tuple[ModelPart, ...]:
     """Save a model's configuration to ``root / directory``, and return where its weights should be exported."""
     (root / directory).mkdir(exist_ok=True)
     if is_diffusers_model(model):
-        return save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
+        part = save_diffusers_config(model, _class(model), root, ModelPart(directory=directory, prefix=prefix))
+        return with_unscaled_adapter(model, part)
     if _has_hub_mixin(model):
         _save_mixin_config(model, root / directory)
-        return ModelPart(directory=directory, prefix=prefix, is_pretrained=False)
+        return (ModelPart(directory=directory, prefix=prefix, is_pretrained=False),)
     _save_config(model, root / directory)
-    return ModelPart(directory=directory, prefix=prefix, adapter_names=adapter_file_names(model))
+    return (ModelPart(directory=directory, prefix=prefix, adapter_names=adapter_file_names(model)),)
 
 
 def _has_hub_mixin(model: nn.Module) -> bool:
