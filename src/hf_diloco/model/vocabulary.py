@@ -1,7 +1,7 @@
 """Describes the tokenizer that a learner would export with its model.
 
-A large vocabulary takes megabytes, and is described on every connection. So digests cover all of it, and only the
-tokens that are most likely to differ are spelled out: the added ones, those at both ends, and one of each block.
+A large vocabulary takes megabytes, and is described on every connection. So only the tokens that are most likely to
+differ are spelled out: the added ones, those at both ends, and one of each block. Digests cover the rest.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import xxhash
 from hf_diloco.protocol.traits import Trait
 
 _NUM_BLOCK_TOKENS = 256
+# Vocabularies such as BERT's begin with about a thousand reserved tokens, which a script may rename.
+_NUM_FIRST_TOKENS = 1024
 _MAX_ADDED_TOKENS = 1024  # that are spelled out
 
 
@@ -70,7 +72,7 @@ def _vocabulary_traits(ordinary: dict[int, str], added: dict[int, str]) -> Itera
     tokens = ordinary | added
     ids = sorted(tokens)
     spelled_out = {
-        *ids[:_NUM_BLOCK_TOKENS],
+        *ids[:_NUM_FIRST_TOKENS],
         *ids[::_NUM_BLOCK_TOKENS],
         *sorted(ordinary)[-_NUM_BLOCK_TOKENS:],
         *sorted(added)[:_MAX_ADDED_TOKENS],
@@ -79,6 +81,9 @@ def _vocabulary_traits(ordinary: dict[int, str], added: dict[int, str]) -> Itera
         yield Trait("vocabulary", f"token {number}", ascii(tokens[number]))
     for _, group in itertools.groupby(ids, lambda number: number // _NUM_BLOCK_TOKENS):
         block = list(group)
+        # A digest cannot tell a renamed token from a moved one.
+        if spelled_out.issuperset(block):
+            continue
         digest = _digest([tokens[number] for number in block])
         yield Trait("vocabulary", f"the digest of tokens {block[0]} to {block[-1]}", digest)
     if ordinary:

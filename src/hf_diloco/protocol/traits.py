@@ -24,6 +24,11 @@ class Trait(NamedTuple):
     name: str
     value: str
 
+    @property
+    def names_an_id(self) -> bool:
+        """Whether the value is the name of one label or token."""
+        return self.name.startswith(("label ", "token "))
+
 
 class FrozenTensor(NamedTuple):
     """Identifies a frozen parameter or a persistent buffer. See :mod:`hf_diloco.model.frozen`."""

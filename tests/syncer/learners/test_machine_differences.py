@@ -118,6 +118,9 @@ def test_harmless_difference_is_accepted(first, options):
 @pytest.mark.parametrize(
     ("options", "clause"),
     [
+        ({"id2label": {0: "NO", 1: "YES"}}, "label 0 is 'NO' instead of 'no'"),
+        ({"id2label": {0: "no", 1: "ja"}}, "label 1 is 'ja' instead of 'yes'"),
+        ({"added": "xz"}, "token 4 is 'z' instead of 'y'"),
         ({"template": "c"}, "the chat template's digest is"),
         ({"added": "xyz"}, "the number of tokens is 6 instead of 5"),
         ({"rope_parameters": {"rope_theta": 5e5}}, "the model's rope_theta is 500000 instead of 10000"),
@@ -136,6 +139,8 @@ def test_doubtful_difference_is_reported(first, options, clause):
     [
         ({"id2label": {0: "yes", 1: "no"}}, "label 0 is 'yes' instead of 'no'"),
         ({"edit": lambda model: setattr(model.config, "label2id", {"no": 1})}, "label 1 is 'no' instead of 'yes'"),
+        ({"id2label": {0: "YES", 1: "NO"}}, "label 0 is 'YES' instead of 'no'"),
+        ({"id2label": {0: "no", 1: "maybe", 2: "yes"}}, "label 1 is 'maybe' instead of 'yes'"),
         ({"words": "acb"}, "token 1 is 'c' instead of 'b'"),
         ({"added": "yx"}, "token 3 is 'y' instead of 'x'"),
         ({"lora": {"lora_alpha": 16}}, "the adapter's lora_alpha is 16 instead of 8"),
@@ -147,6 +152,22 @@ def test_doubtful_difference_is_reported(first, options, clause):
 )
 def test_other_meaning_is_refused(first, options, clause):
     assert clause in Run(first).join(1, machine(**options))
+
+
+@pytest.mark.parametrize(("names", "is_accepted"), [("aAbbd", True), ("aAbdc", True), ("Aabbc", False)])
+def test_labels_may_repeat_or_differ_only_in_case(names, is_accepted):
+    def hello(names):
+        traits = [Trait("labels", f"label {number}", name) for number, name in enumerate(names)]
+        return replace(HELLO, traits=tuple(traits))
+
+    assert (Run(hello("aAbbc")).join(1, hello(names)) is None) == is_accepted
+
+
+def test_adapter_that_was_saved_and_loaded_is_accepted(tmp_path):
+    settings = {"lora_alpha": 16, "use_rslora": True, "alpha_pattern": {"v_proj": 2, "q_proj": 4}}
+    LoraConfig(**settings).save_pretrained(tmp_path)
+    run = Run(machine(lora=settings))
+    assert (run.join(1, machine(lora=LoraConfig.from_pretrained(tmp_path).to_dict())), run.warnings) == (None, [])
 
 
 def test_other_revision_is_accepted_if_the_run_stores_all_weights():
@@ -171,12 +192,15 @@ def test_other_libraries_are_accepted_and_named_in_a_refusal(first, monkeypatch,
         ("vocab.txt", "\n".join),
     ],
 )
-def test_swap_within_a_large_vocabulary_is_refused(name, write):
+def test_large_vocabulary_may_rename_reserved_tokens_but_swap_none(name, write):
     def hello(words):
         return replace(HELLO, traits=tuple(tokenizer_traits({name: write(words).encode()})))
 
     words = [f"w{number}" for number in range(3000)]
     run = Run(hello(words))
+    words[1000], words[2990] = "<tool>", "</tool>"
+    assert run.join(1, hello(words)) is None
+    assert "token 1000 is '<tool>' instead of 'w1000'" in run.warnings[0]
     words[1100], words[1101] = words[1101], words[1100]
     assert "the digest of tokens 1024 to 1279 is" in run.join(1, hello(words))
 
@@ -272,6 +296,9 @@ def test_streamed_files_may_have_any_order_and_declared_content():
 
 
 def test_declaration_must_be_a_boolean(monkeypatch):
+    for text, expected in {"": False, "0": False, "False": False, "1": True, "True": True}.items():
+        monkeypatch.setenv("HF_DILOCO_SAME_DATA", text)
+        assert declares_same_data() is expected
     monkeypatch.setenv("HF_DILOCO_SAME_DATA", "please")
     with pytest.raises(ConfigError, match="Set it to 1 or 0"):
         declares_same_data()

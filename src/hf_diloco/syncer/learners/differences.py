@@ -9,6 +9,7 @@
 | The order of a stream's files | Accepted | ``data/leases/matching.py`` |
 | Locale, line ends, the order of other files | Reported if the examples differ | ``data/leases/identity.py`` |
 | Chat template, extra tokens, model configuration, adapter dropout | Reported | ``_RULES`` |
+| The name of a label or a reserved token | Reported, unless a name has moved to another id | ``_renamed`` |
 | Model revision, quantization | Refused if weights differ that the run does not store | ``model/frozen.py`` |
 | The ids of tokens or labels, other adapter settings | Refused | ``_RULES`` |
 
@@ -23,7 +24,7 @@ from typing import NamedTuple
 from hf_diloco.core.fragments import first_difference
 from hf_diloco.model.frozen import frozen_difference
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
-from hf_diloco.protocol.traits import TraitKind
+from hf_diloco.protocol.traits import Trait, TraitKind
 from hf_diloco.storage.run_spec import RunSpec
 
 
@@ -62,7 +63,7 @@ def model_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
     if difference := first_difference(dict(run_spec.hello.shapes), dict(hello.shapes)):
         return f"its model has a different layout from that of {who}: {difference}. Load the same model everywhere."
     if difference := _base_difference(run_spec, hello):
-        clauses = "; ".join([difference, *_differences(run_spec, hello, "loading")])
+        clauses = "; ".join([difference, *_differences(run_spec, hello, "loading").values()])
         return (
             f"this learner's frozen parameters or persistent buffers differ from those of {who}: {clauses}. Load the "
             "same base model and revision, and quantize it in the same way, if at all. If the script initializes some "
@@ -83,12 +84,12 @@ def model_warnings(run_spec: RunSpec, learner_id: int, hello: Hello) -> list[str
 def accepted_differences(run_spec: RunSpec, hello: Hello) -> list[str]:
     """Describe the harmless differences, for the log."""
     kinds = [kind for kind, rule in _RULES.items() if rule.result is _Result.ACCEPTED]
-    return [clause for kind in kinds for clause in _differences(run_spec, hello, kind)]
+    return [clause for kind in kinds for clause in _differences(run_spec, hello, kind).values()]
 
 
 def libraries_note(run_spec: RunSpec, hello: Hello) -> str:
     """Return a sentence to append to a message, which names the libraries whose versions differ, if any do."""
-    clauses = _differences(run_spec, hello, "library")
+    clauses = _differences(run_spec, hello, "library").values()
     return f" Its libraries differ from those that the run began with: {', '.join(clauses)}." if clauses else ""
 
 
@@ -100,16 +101,37 @@ def _findings(run_spec: RunSpec, hello: Hello, result: _Result) -> list[tuple[st
     """Return the first difference of each kind that has the given result, with its remedy."""
     findings = []
     for kind, rule in _RULES.items():
-        if rule.result is result and (clauses := _differences(run_spec, hello, kind)):
-            findings.append((clauses[0], rule.remedy))
+        renamed = _renamed(run_spec, hello, kind)
+        for trait, clause in _differences(run_spec, hello, kind).items():
+            found = _Result.REPORTED if trait in renamed else rule.result
+            if found is result:
+                findings.append((clause, rule.remedy))
+                break
     return findings
 
 
-def _differences(run_spec: RunSpec, hello: Hello, kind: TraitKind) -> list[str]:
+def _renamed(run_spec: RunSpec, hello: Hello, kind: TraitKind) -> set[Trait]:
+    """Return the learner's labels or tokens whose names are new, and did not merely move between ids."""
+    own = {trait for trait in hello.traits if trait.kind == kind and trait.names_an_id}
+    shared = {trait for trait in run_spec.hello.traits if trait.kind == kind and trait.names_an_id}
+
+    # Case is ignored, so that NEGATIVE as label 1 contradicts negative as label 0.
+    earlier_ids: dict[str, set[str]] = {}
+    for trait in shared - own:
+        earlier_ids.setdefault(trait.value.casefold(), set()).add(trait.name)
+    moved_ids: set[str] = set()
+    for trait in own - shared:
+        if other_ids := earlier_ids.get(trait.value.casefold(), set()) - {trait.name}:
+            moved_ids |= {trait.name, *other_ids}
+    return {trait for trait in own - shared if trait.name not in moved_ids}
+
+
+def _differences(run_spec: RunSpec, hello: Hello, kind: TraitKind) -> dict[Trait, str]:
     """Describe each trait of one kind that both a learner and the run have, with different values."""
     shared = {trait.name: trait.value for trait in run_spec.hello.traits if trait.kind == kind}
     common = [trait for trait in hello.traits if trait.kind == kind and trait.name in shared]
-    return [f"{name} is {value} instead of {shared[name]}" for _, name, value in common if value != shared[name]]
+    differing = [trait for trait in common if trait.value != shared[trait.name]]
+    return {trait: f"{trait.name} is {trait.value} instead of {shared[trait.name]}" for trait in differing}
 
 
 def _base_difference(run_spec: RunSpec, hello: Hello) -> str | None:
