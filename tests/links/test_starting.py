@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import struct
 import threading
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -11,12 +12,12 @@ import torch
 from children import wait_until
 
 from hf_diloco import DiLoCoPlugin
-from hf_diloco.errors import SyncerUnreachableError
+from hf_diloco.errors import MessageError, SyncerUnreachableError
 from hf_diloco.launcher import join
 from hf_diloco.learner.leader import Leader
 from hf_diloco.links.port import handshake, starting
 from hf_diloco.links.port.inquiry import ask
-from hf_diloco.links.port.token import read_token
+from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.distributed
@@ -68,6 +69,35 @@ def test_join_times_out_only_after_the_syncer_is_stuck(syncer, monkeypatch, tmp_
     with pytest.raises(SyncerUnreachableError, match="within 60 s"):
         learner.run(Mock(), print)
     assert 1000 < now <= 1060
+
+
+def join_with_tls(address, state_dir):
+    plugin = DiLoCoPlugin(syncer=address, learner_id=0, token=write_token(TOKEN, make_certificate()))
+    learner = join.JoinedLearner(plugin, Mock(), [], learner_id=0, state_dir=state_dir, max_restarts=0, grace_seconds=1)
+    learner.run(Mock(), print)
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_join_waits_while_nothing_listens_behind_a_tunnel(monkeypatch, tmp_path, resets):
+    def close_connections():
+        for _ in range(4):
+            with entrance.accept()[0] as sock:
+                sock.recv(1 << 14)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+
+    sleep = Mock()
+    monkeypatch.setattr(join, "time", SimpleNamespace(monotonic=lambda: 20 * sleep.call_count, sleep=sleep))
+    with socket.create_server(("127.0.0.1", 0)) as entrance:
+        tunnel = threading.Thread(target=close_connections, daemon=True)
+        tunnel.start()
+        with pytest.raises(SyncerUnreachableError, match=r"within 60 s.*Behind a tunnel"):
+            join_with_tls(f"127.0.0.1:{entrance.getsockname()[1]}", tmp_path)
+        tunnel.join()
+
+
+def test_join_does_not_wait_for_a_syncer_without_tls(syncer, tmp_path):
+    with pytest.raises(MessageError, match="--no-tls"):
+        join_with_tls(syncer.address, tmp_path)
 
 
 def test_join_ignores_the_old_status_of_a_run_that_is_being_extended(monkeypatch, tmp_path):

@@ -157,6 +157,7 @@ class Acceptor:
 
     def _wrap(self, sock: socket.socket) -> ssl.SSLSocket:
         if self._tls is None:
+            tls.decline(sock)
             raise MessageError("the client uses TLS, which is disabled on this syncer (--no-tls)")
         with self._lock:  # the wrapper takes over the descriptor, and eviction must not miss it
             secured = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)

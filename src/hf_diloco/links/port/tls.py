@@ -20,6 +20,13 @@ from hf_diloco.links.port.token import fingerprint
 
 MAX_BYTES_PER_KEY = 360 << 30  # AES-GCM may encrypt 2**24.5 records of 16 KiB (RFC 8446, section 5.5)
 _CLIENT_HELLO = b"\x16"  # the first byte of TLS; the plain greeting starts with a letter
+# This record holds the fatal alert handshake_failure (RFC 8446, section 6).
+_FAILURE_ALERT = bytes.fromhex("15 0303 0002 02 28")
+_MAX_RECORD_BYTES = 1 << 14
+
+
+class NoAnswerError(MessageError, ConnectionError):
+    """Raised when a connection ends during the TLS handshake, as it does if nothing listens behind a tunnel yet."""
 
 
 def is_loopback(host: str) -> bool:
@@ -72,6 +79,13 @@ def speaks_tls(sock: socket.socket) -> bool:
     return sock.recv(1, socket.MSG_PEEK) == _CLIENT_HELLO
 
 
+def decline(sock: socket.socket) -> None:
+    """Tell a client that this server has no TLS. After a silent close, it would wait for a syncer to start."""
+    # Closing a socket with unread data resets the connection, which can discard the alert.
+    sock.recv(_MAX_RECORD_BYTES)
+    sock.sendall(_FAILURE_ALERT)
+
+
 def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "") -> ssl.SSLSocket:
     """Wrap a new socket in TLS, verify the certificate fingerprint and return the wrapped socket.
 
@@ -79,7 +93,8 @@ def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "
 
     Raises:
         AuthenticationError: The peer's certificate does not match the fingerprint ``pinned``.
-        MessageError: The peer does not use TLS, or the connection was lost.
+        NoAnswerError: The connection was lost, so another attempt may succeed.
+        MessageError: The peer does not use TLS.
         TimeoutError: The peer does not respond.
     """
     name = None if ":" in server_name else server_name.rstrip(".") or None  # ssl itself omits IPv4 addresses
@@ -98,14 +113,18 @@ def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "
     except TimeoutError:
         secured.close()
         raise
+    except (ConnectionError, ssl.SSLEOFError, ssl.SSLSyscallError, ssl.SSLZeroReturnError) as error:
+        secured.close()
+        raise NoAnswerError(
+            f"{where} closed the connection during the TLS handshake. Behind a tunnel, the syncer may not be up yet"
+        ) from error
     except OSError as error:
         secured.close()
         if isinstance(error, AuthenticationError):
             raise
         raise MessageError(
             f"the TLS handshake with {where} failed ({error.strerror or error}). If the syncer was started with "
-            "--no-tls, copy its file `token` again: this auth token requires TLS. Behind a tunnel, the syncer "
-            "may also be down."
+            "--no-tls, copy its file `token` again: this auth token requires TLS."
         ) from error
 
 
