@@ -80,11 +80,11 @@ class MeasuringLearners(ScriptedLearners):
         saver.time = SimpleNamespace(monotonic=self._seconds)
         is_due = saver.Saver.is_due
 
-        def is_due_by_steps(own: saver.Saver, now: float) -> bool:
+        def is_due_by_steps(own: saver.Saver, now: float, **options: bool) -> bool:
             if self._step > NUM_FRAGMENTS and not self._is_warm:
                 self._is_warm = True
                 return True
-            return is_due(own, self._seconds())
+            return is_due(own, self._seconds(), **options)
 
         saver.Saver.is_due = is_due_by_steps
 

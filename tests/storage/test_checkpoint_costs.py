@@ -6,6 +6,7 @@ import pytest
 from made_up_run import MadeUpRun
 
 from hf_diloco import SyncerConfig
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage import saver
@@ -62,3 +63,15 @@ def test_disk_check_asks_for_the_checkpoints_that_are_kept(tmp_path, monkeypatch
     assert ("--keep-checkpoints 1" in str(caught.value)) == (not settings)
     disk.free += 12 * layout.num_parameters  # the journal, the initial parameters and the exported model
     check_capacity(layout, config, 0, tmp_path)
+
+
+def test_shard_needs_no_room_for_a_long_journal(tmp_path, monkeypatch):
+    layout = FragmentLayout.build({f"layer{number}.weight": (2048, 2048) for number in range(4)}, 4)
+    config = SyncerConfig(syncer_shards=2, expected_learners=2)
+    # Six checkpoints take 12 bytes per parameter each, and the journal and the initial parameters 4 each.
+    disk = SimpleNamespace(free=80 * layout.num_parameters // 2)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: disk)
+    check_capacity(layout, config, 1, tmp_path)
+    disk.free -= 1
+    with pytest.raises(ConfigError, match="GB of disk space"):
+        check_capacity(layout, config, 1, tmp_path)

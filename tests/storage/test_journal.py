@@ -149,7 +149,11 @@ def test_large_journal_triggers_a_checkpoint(make_run, monkeypatch, settings, fr
     monkeypatch.setattr("hf_diloco.storage.checkpoint_schedule._MIN_JOURNAL_BYTES", 0)
     run = make_run(**settings)
     run.save()
-    run.merge(num_intervals * NUM_FRAGMENTS)
+    run.merge(4 * NUM_FRAGMENTS)
+    assert not run.saver.is_due(0.0, shards_have_room=False)
+    for _ in range((num_intervals - 4) * NUM_FRAGMENTS):
+        run.merge(1)
+        assert run.saver.is_due(0.0, shards_have_room=False)
     assert not run.saver.is_due(0.0)
     run.merge(1)
     assert run.saver.is_due(0.0)

@@ -73,6 +73,24 @@ def test_dead_shard_delays_only_its_fragments(tmp_path):
 
 
 @fast
+def test_journals_are_short_while_one_shard_lacks_room(tmp_path, monkeypatch):
+    free_bytes = {"shard-1": 1 << 40, "shard-2": 0}
+    reported = []
+
+    def is_due(saver, now, *, shards_have_room):
+        reported.append(shards_have_room)
+        return bool(free_bytes["shard-2"]) and not shards_have_room
+
+    monkeypatch.setattr("hf_diloco.syncer.shards.service.free_bytes", lambda path: free_bytes[path.name])
+    monkeypatch.setattr(Saver, "is_due", is_due)
+    world = Training(tmp_path)
+    wait_until(lambda: reported[-1:] == [False], "the shard's first report")
+    free_bytes["shard-2"] = 1 << 40
+    wait_until(lambda: reported[-1], "the report after a checkpoint")
+    world.finish()
+
+
+@fast
 def test_run_waits_for_dead_shard_before_finishing(tmp_path):
     world = Training(tmp_path)
     world.kill_shards(2)
@@ -196,7 +214,7 @@ def test_lost_merges_are_subtracted_from_totals(tmp_path, monkeypatch):
     world.await_warning("shard 1 disconnected")
     with monkeypatch.context() as patch:
         once = iter([True])
-        patch.setattr(Saver, "is_due", lambda *_: next(once, False))
+        patch.setattr(Saver, "is_due", lambda *_, **__: next(once, False))
         wait_until(lambda: len(world.tape("checkpoint")) == 2, "a checkpoint without the shard")
     checkpoints = shutil.copytree(world.directory.checkpoints, tmp_path / "copy")
     shutil.rmtree(tmp_path / "shard-1" / "journal")

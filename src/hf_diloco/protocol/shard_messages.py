@@ -229,6 +229,12 @@ class Saved(_Message, frozen=True):
     fragments: dict[int, FragmentInfo]
 
 
+class DiskSpace(_Message, frozen=True):
+    """Reports whether a shard's disk can hold a long journal, after it has loaded or written a checkpoint."""
+
+    has_room: bool
+
+
 class FetchChunk(_Message, frozen=True):
     """Requests part of a fragment's file from the peer's latest checkpoint. Either side may send this."""
 
@@ -251,7 +257,7 @@ class Warn(_Message, frozen=True):
 MergeCommand = AddUpdate | DropUpdate | Discard | Merge | Commit
 _StartUp = Register | Admit | Reject | Assign | Loaded | ReplayJournal | Restored | Serve | Dismiss
 _Merging = MergeCommand | Route | UpdateArrived | Merged | Publish | Published
-ShardMessage = _StartUp | _Merging | Save | Saved | FetchChunk | Chunk | Warn
+ShardMessage = _StartUp | _Merging | Save | Saved | DiskSpace | FetchChunk | Chunk | Warn
 
 _DECODER: msgspec.json.Decoder[ShardMessage] = msgspec.json.Decoder(ShardMessage)
 

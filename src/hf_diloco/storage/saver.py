@@ -85,13 +85,18 @@ class Saver:
         """Whether the next checkpoint should be kept for the rollback window."""
         return is_hourly_due(self._directory, self._run_spec.config.rollback_window_seconds)
 
-    def is_due(self, now: float) -> bool:
-        """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size."""
+    def is_due(self, now: float, *, shards_have_room: bool = True) -> bool:
+        """Return whether a checkpoint is due, based on elapsed time, ``save_every`` or journal size.
+
+        All shards begin their journals together, so the journal is short unless the other shards have room too.
+        """
+        short_bytes = max_journal_bytes(self._state.num_owned_parameters)
+        max_bytes = self._max_journal_bytes if shards_have_room else short_bytes
         return (
             now >= self.due_at
             or (self._has_unjournaled_merge and now >= self._earliest_due_at)
             or self._has_passed_save_every()
-            or self._journal.size_bytes > self._max_journal_bytes
+            or self._journal.size_bytes > max_bytes
         )
 
     def record_unjournaled_merge(self) -> None:

@@ -76,7 +76,7 @@ class Checkpointer:
         is_evaluated = evaluated_step not in (None, self._evaluated_step) and now >= self._saver.next_evaluated_at
         if is_evaluated:
             self._evaluated_step = evaluated_step
-        if is_for_mirror or is_evaluated or self._saver.is_due(now):
+        if is_for_mirror or is_evaluated or self._saver.is_due(now, shards_have_room=self._shards.all_have_room):
             self.begin(is_for_mirror=is_for_mirror, is_evaluated=is_evaluated)
 
     def record_merge(self, merge: events.Round) -> None:

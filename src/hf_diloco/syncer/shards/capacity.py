@@ -15,7 +15,6 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.link_policy import allows_lagging
-from hf_diloco.storage.checkpoint_schedule import allows_long_journal, max_journal_bytes
 from hf_diloco.storage.rollback import NUM_EVALUATED, NUM_HOURLY, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
@@ -51,9 +50,6 @@ def required_disk_bytes(layout: FragmentLayout, config: SyncerConfig, shard_inde
     initial = num_owned * _FP32_BYTES if allows_lagging(config) else 0
     kept = num_kept_checkpoints(config) * own + journal + initial
     if shard_index != COORDINATOR:
-        # The coordinator shortens the journals only if its own disk lacks the room. Two of them are kept.
-        longest = max_journal_bytes(num_owned, is_long=allows_long_journal(config))
-        kept += 2 * round(longest - max_journal_bytes(num_owned))
         return kept + own  # a checkpoint is written before the oldest one is deleted
     # With every fragment: the one that is being written, a sharded run's fallback, and the one that is being uploaded.
     num_complete = 1 + (config.syncer_shards > 1) + bool(config.mirror)

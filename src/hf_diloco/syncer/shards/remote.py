@@ -68,6 +68,7 @@ class _Peer:
     restored: sm.Restored | None = None  # the shard's last report
     merges: list[events.Round] = field(default_factory=list)  # from the last replay request
     download: Download | None = None
+    has_room: bool = True
 
 
 @dataclass
@@ -111,6 +112,11 @@ class RemoteShards:
     def all_serving(self) -> bool:
         """Whether every shard is serving its fragments."""
         return all(peer.phase == "serving" for peer in self._peers.values())
+
+    @property
+    def all_have_room(self) -> bool:
+        """Whether every shard's disk can hold a long journal."""
+        return all(peer.has_room for peer in self._peers.values())
 
     @property
     def unrestored(self) -> list[int]:
@@ -183,6 +189,8 @@ class RemoteShards:
                 self.reports.append(message)
             case sm.Saved():
                 self._on_saved(peer, message)
+            case sm.DiskSpace():
+                peer.has_room = message.has_room
             case sm.Chunk() if payload is not None:
                 self._on_chunk(peer, message, payload)
 

@@ -23,6 +23,8 @@ from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Recei
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
+from hf_diloco.storage.checkpoint_schedule import free_bytes_for_long_journal
+from hf_diloco.storage.files import free_bytes
 from hf_diloco.storage.fragment_files import fragment_path, read_fragment
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.global_model.state import GlobalState
@@ -159,6 +161,7 @@ class ShardService:
         if loaded.saving is not None and loaded.saving.done():
             saving = loaded.saving
             loaded.saving = None
+            self._report_disk_space(loaded.owner.state)
             try:
                 loaded.checkpoint = saving.result()
             except (DiLoCoError, OSError) as error:
@@ -166,6 +169,10 @@ class ShardService:
                 self._send(sm.Saved({}))
             else:
                 self._send(sm.Saved(loaded.checkpoint.fragments))
+
+    def _report_disk_space(self, state: GlobalState) -> None:
+        needed_bytes = free_bytes_for_long_journal(state.num_owned_parameters)
+        self._send(sm.DiskSpace(has_room=free_bytes(self._storage.directory.path) >= needed_bytes))
 
     def _on_coordinator_event(self, event: LinkEvent) -> None:
         match event:
@@ -216,6 +223,7 @@ class ShardService:
             case sm.ReplayJournal():
                 before = {index: state.versions[index] for index in state.owned}
                 replay_journal(self._storage.directory.journal, state, command.entries)
+                self._report_disk_space(state)
                 self._send(sm.Restored({index: state.info(index) for index in state.owned}, before, self._endpoint))
             case sm.Serve():
                 self._serve(loaded, command)
