@@ -7,7 +7,7 @@ LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
 # pip compiles on one core. Some packages contain files for other versions of Python, which do not compile.
 COMPILE := $(RUN) compileall -qq -j 0 -x '/tests?/' .venv/lib || true
-SUITES := extended direct old-tapes reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
+SUITES := extended direct old-tapes old-programs reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -72,6 +72,9 @@ suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on th
 
 suite-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; needs the git history
 	$(RUN) pytest tests/cli/check_old_tapes.py
+
+suite-old-programs: venv-long  ## the last release's examples and conformance tests; needs the git history and Hub models
+	$(RUN) pytest -rA --show-capture=stdout tests/releases/check_old_programs.py
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py

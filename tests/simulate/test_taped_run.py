@@ -1,5 +1,6 @@
 """Tests that validate the fast cluster simulation against the full protocol simulation."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -58,3 +59,12 @@ def test_existing_tape_is_not_overwritten(tmp_path):
     with pytest.raises(ConfigError, match="already exists"):
         record(tmp_path, elastic=True)
     assert (tmp_path / "tape.jsonl").read_text() == "precious"
+
+
+def test_same_simulation_runs_once_the_recipe_is_omitted(tmp_path):
+    cluster, path = Cluster(**STORMY, **SHORT), tmp_path / "tape.jsonl"
+    config = replace(CONFIG, total_steps=8)
+    with pytest.raises(ConfigError, match="Omit --recipe-learners"):
+        list(run_on_tape(cluster, replace(config, recipe_learners=1), path))
+    list(run_on_tape(cluster, config, path))
+    assert any(line["kind"] == "round" for line in read_tape(path))

@@ -273,7 +273,9 @@ def cache_entries(tmp_path):
 
 
 @pytest.mark.distributed
-def test_download_is_kept_only_if_it_has_the_offered_tensors(offer, hub, tmp_path):
+def test_download_is_kept_only_if_it_has_the_offered_tensors(offer, hub, tmp_path, monkeypatch):
+    # This is the least free space that allows the download.
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=2 * len(hub.content) - 1))
     (tmp_path / "downloads/.hf-diloco-download-0/left-by-a-killed-syncer").mkdir(parents=True)
     assert not result(fetch(with_fields(offer, digest="other"), 100))[0]
     assert cache_entries(tmp_path) == set()
@@ -283,11 +285,14 @@ def test_download_is_kept_only_if_it_has_the_offered_tensors(offer, hub, tmp_pat
 
 
 @pytest.mark.distributed
-def test_gated_model_is_left_to_the_operator(offer, hub):
+def test_gated_model_is_left_to_the_operator(offer, hub, tmp_path, monkeypatch):
     hub.status = 401
     _, warning = result(fetch(offer, 100))
     assert "gated or private" in warning
     assert f"`hf download someone/base --revision {'a' * 40} --include unet/model.safetensors`" in warning
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "moved"))
+    found, warning = result(fetch(offer, 100))
+    assert (len(found), warning) == (5, None), "the operator's own download needs no login"
 
 
 @pytest.mark.distributed
