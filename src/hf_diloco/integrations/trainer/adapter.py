@@ -21,7 +21,12 @@ from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
-from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
+from hf_diloco.integrations.shared.position import (
+    checkpoint_position,
+    forget_rolled_back,
+    run_position,
+    take_recipe_position,
+)
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
 from hf_diloco.integrations.trainer.accumulation import trainer_step
@@ -127,13 +132,14 @@ class TrainerAdapter:
             steps_from_epochs=args.max_steps <= 0,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
+            recipe_position=take_recipe_position(saved),
             work_record=last_position(trainer).get("work", ""),
             processing_class=objects.get("processing_class"),
             accelerator=trainer.accelerator,
             optimizer=optimizer,
             scheduler=scheduler,
             phases=trainer_phases(trainer),
-            step=trainer_step(trainer),
+            step=trainer_step(trainer)._replace(may_shrink=args.auto_find_batch_size),
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
@@ -156,7 +162,6 @@ class TrainerAdapter:
         # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
         state.max_steps += max(state.global_step - member.learner.global_step, 0)
         self._order_data(member, dataloader)
-        self._loss = RecentLoss(trainer, self._hooks)
         if member.feed is not None:
             self._data = TrainerData(trainer, member, self._hooks, ends_epochs=bool(self._num_epochs))
             self._epochs = RunEpochs(trainer, member, self._hooks)
@@ -164,6 +169,8 @@ class TrainerAdapter:
             self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         else:
             end_epochs_together(trainer, dataloader, member, self._hooks)
+        # This follows `TrainerData`, so that it sees the loss of a divided step after its correction.
+        self._loss = RecentLoss(trainer, self._hooks)
         self.clipping = TrainerClipping(trainer, member.learner, self._hooks)  # last, so that it sees empty batches
         self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
