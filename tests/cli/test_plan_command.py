@@ -125,7 +125,7 @@ def test_recommended_command_includes_the_preset(hf_diloco, monkeypatch, changes
 
 
 @pytest.mark.parametrize(
-    "config", [{"model_type": "llama", "hidden_size": 1000}, {**LLAMA, "vocab_size": -1}, {"model_type": "vit"}, [1]]
+    "config", [{"model_type": "llama", "hidden_size": 1000}, {**LLAMA, "vocab_size": -1}, {"model_type": "own"}, [1]]
 )
 def test_unusable_config_is_a_usage_error(hf_diloco, model, config):
     (model / "config.json").write_text(json.dumps(config))

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from hf_diloco.algorithm.codec import encoded_size
 from hf_diloco.algorithm.orthogonalize import is_orthogonalized
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
 from hf_diloco.errors import ConfigError
@@ -143,6 +144,7 @@ class Needs:
         num_learners: The number of learners.
         num_ranks: The number of processes per learner.
         site: The links to which the run adapts its formats and interval. By default, they are unlimited.
+        layout: The fragments for these shapes and settings, if the caller has them already.
 
     Raises:
         ConfigError: The model is too small for the number of fragments or syncer shards.
@@ -155,8 +157,9 @@ class Needs:
         num_learners: int,
         num_ranks: int = 1,
         site: Site | None = None,
+        layout: FragmentLayout | None = None,
     ) -> None:
-        self.layout = layout_of(config, shapes)
+        self.layout = layout or layout_of(config, shapes)
         self.config = config
         self.num_learners = num_learners
         self._num_fragments = self.layout.num_fragments
@@ -480,7 +483,9 @@ def recommended(
     """
     given = {"expected_learners": site.num_learners, **with_implied_settings(given)}
     base = SyncerConfig(**given)
-    num_fragments = layout_of(base, shapes).num_fragments
+    # All candidates have the same fragments, which are slow to build for hundreds of billions of parameters.
+    layout = layout_of(base, shapes)
+    num_fragments = layout.num_fragments
     most_shards = min(num_fragments, MAX_SYNCER_SHARDS)
     per_shard_mbit = min(site.syncer_mbit / site.num_learners, site.connection_mbit)
     useful_shards = min(site.learner_mbit / per_shard_mbit, most_shards)
@@ -488,7 +493,7 @@ def recommended(
     def needs_with(**chosen: Any) -> Needs:
         if chosen["syncer_shards"] > base.num_fragments:
             chosen["num_fragments"] = num_fragments
-        return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks, site)
+        return Needs(shapes, SyncerConfig(**{**chosen, **given}), site.num_learners, num_ranks, site, layout)
 
     def fit(num_shards: int) -> Needs:
         """Return the needs with ``num_shards`` shards, and with a smaller format if that relieves a busy CPU."""
