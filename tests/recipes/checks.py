@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from statistics import mean
 
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.job import Job, train_alone
 from recipes.scenario import Recipe
 from recipes.training import PEAK_RATE, Attempt, Step, read_marks
@@ -63,11 +64,16 @@ class Comparison:
 
     @property
     def _max_examples(self) -> int:
-        """A loop that has announced that it takes all its steps may train a batch of every machine in each of them."""
+        """The most examples that the job may train, apart from the tolerance.
+
+        A loop that has announced that it takes all its steps trains at least a batch of every machine in each of them.
+        If it is nearly done when the run is, it also takes the rest.
+        """
         if not (self._takes_all_steps and self._recipe.max_steps):
             return self._num_expected
         batch_of_each = sum(machine.recipe.batch_size for machine in self._scenario.machines)
-        return max(self._num_expected, self._recipe.max_steps * batch_of_each)
+        num_last_examples = math.ceil(LENGTH_TOLERANCE * self._recipe.max_steps) * self._recipe.step_size
+        return max(self._num_expected, self._recipe.max_steps * batch_of_each) + num_last_examples
 
     def _check_examples(self) -> Iterator[str]:
         if count(self._partly_merged) < self._num_expected - self._tolerance:
@@ -118,10 +124,13 @@ class Comparison:
         for step in self._merged:
             informed_at = previous.get(step.attempt, step).began_at
             previous[step.attempt] = step
+            # It takes two steps to see how such a loop advances its scheduler.
+            if self._recipe.shape == "by hand" and step in step.attempt.steps[:2]:
+                continue
             earlier = [other for other in self._merged if other.ended_at <= informed_at]
             first = min(count(earlier), starts[-1])
             if self._takes_all_steps and earlier:
-                own_steps = Counter(other.attempt.directory for other in earlier)
+                own_steps = Counter(other.attempt.machine for other in earlier)
                 first = min(first, max(own_steps.values()) * self._recipe.step_size)
             last = count(other for other in self._job.steps if other.ended_at < step.ended_at)
             near = [rate for start, rate in zip(starts, rates, strict=True) if first - slack <= start <= last + slack]
@@ -133,6 +142,9 @@ class Comparison:
                 return
 
     def _check_losses(self) -> Iterator[str]:
+        # Such a loop is never divided, and gives the short steps at the end of its data less weight by itself.
+        if self._recipe.shape == "by hand":
+            return
         for attempt in self._finishers:
             # An auxiliary term has another weight on one machine too if the accumulation differs.
             if attempt.recipe.accumulation != self._recipe.accumulation or len(attempt.steps) < 20:
@@ -149,14 +161,19 @@ class Comparison:
 
     def _check_saves(self) -> Iterator[str]:
         savers = [attempt for attempt in self._finishers if (attempt.directory / "final").exists()]
-        # A slow or late loop may not reach the step at which it saves.
-        if len(savers) < (1 if self._recipe.saves_in_loop else len(self._finishers)):
-            yield f"save: only {len(savers)} of {len(self._finishers)} scripts save their model"
+        is_undisturbed = self._scenario.event in ("none", "syncer_crash", "failed_attempt")
+        if is_undisturbed and not savers:
+            yield "save: no script saves its model"
+        for script in self._job.scripts:
+            # A slow, late or restarted loop may not reach the step at which it saves.
+            is_announced = self._recipe.saves_in_loop and script.has_said("The final model is in RUN_DIR/model")
+            if script.attempt in self._finishers and script.attempt not in savers and not is_announced:
+                yield f"save: {script.process.name} ends without saving its model"
         for attempt in savers:
             if read_marks(attempt.directory / "final") != self._marks:
                 yield f"save: the model of {attempt.directory.name} is not the final one"
         # A script that starts again without a checkpoint has more steps left than the run.
-        if self._scenario.event in ("none", "syncer_crash", "failed_attempt") and self._finishers:
+        if is_undisturbed and self._finishers:
             num_idle = min(attempt.num_idle_steps for attempt in self._finishers)
             if num_idle > _MAX_IDLE_STEPS:
                 yield f"idle steps: every script ends with at least {num_idle}, which erase a moving average"

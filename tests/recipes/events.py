@@ -58,6 +58,7 @@ def branch(job: Job) -> None:
         copy = job.path.with_name("branch")
         hf_diloco("branch", job.path, copy, at=max(all_checkpoints(job.directory)))
         job.path = copy
+        job.outputs = job.outputs.with_name("branch-outputs")
         job.start()
 
 

@@ -89,7 +89,7 @@ class Script(Program):
 
     def _main(self, variables: dict[str, str]) -> int:
         os.environ.update(variables)
-        self.attempt.directory.mkdir(exist_ok=True)
+        self.attempt.directory.mkdir(parents=True, exist_ok=True)
         exit_code = 0
         try:
             with hooks.program():
@@ -118,6 +118,7 @@ class Job:
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
         self.path = ROOT / "run"
+        self.outputs = ROOT / "outputs"
         self.steps: list[Step] = []
         self.syncers: list[Program] = []
         self.scripts: list[Script] = []
@@ -152,7 +153,7 @@ class Job:
         """Start the script on a machine, with that machine's usual arguments or with those of `recipe`."""
         learner_id = self.scenario.machines.index(machine)
         epochs = machine.recipe.num_epochs if self.scenario.states_length else None
-        attempt = Attempt(machine, recipe or machine.recipe, ROOT / f"machine-{learner_id}", self.steps)
+        attempt = Attempt(machine, recipe or machine.recipe, self.outputs / f"machine-{learner_id}", self.steps)
         self.scripts.append(Script(attempt, as_variables(syncer=_ADDRESS, learner_id=learner_id, epochs=epochs)))
         return self.scripts[-1]
 

@@ -46,10 +46,6 @@ class Recipe:
     def step_size(self) -> int:
         return self.batch_size * self.accumulation
 
-    @property
-    def counts_steps(self) -> bool:
-        return self.shape in ("break", "while")
-
 
 @dataclass(frozen=True)
 class Machine:
