@@ -7,7 +7,7 @@ LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
 # pip compiles on one core. Some packages contain files for other versions of Python, which do not compile.
 COMPILE := $(RUN) compileall -qq -j 0 -x '/tests?/' .venv/lib || true
-SUITES := extended direct old-tapes old-programs reverts tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
+SUITES := extended direct old-tapes old-programs reverts architectures tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -78,6 +78,9 @@ suite-old-programs: venv-long  ## the last release's examples and conformance te
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py
+
+suite-architectures: $(STAMP)  ## train a tiny model of every type in Transformers on two learners, and reload it
+	$(BIN)/python tests/architectures
 
 suite-tutorials: $(STAMP)  ## follow the tutorials through a kill, a resume and a run on two hosts; needs a Hub model
 	$(RUN) pytest tests/examples/check_tutorials.py

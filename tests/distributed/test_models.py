@@ -85,6 +85,7 @@ def check_export(run: Run, saved: SavedRun, out: Path) -> None:
         assert line in card, (line, card)
 
 
+@pytest.mark.extended
 def test_full_model_trains_and_exports(train: Any) -> None:
     run, saved = train("llama")
     model, info = hf.AutoModelForCausalLM.from_pretrained(run.directory / "model", output_loading_info=True)
