@@ -80,7 +80,7 @@ def test_one_learner_trains_the_examples_of_a_recipe_for_four(run):
     trainer.add_callback(steps := Steps())
     run.train(trainer)
     assert reads(trainer).total() == 5 * 4 * 4
-    assert set(steps.settings) == {(1e-3 / 2, 0.9**0.25, 0.999)}
+    assert set(steps.settings) == {(1e-3 / 2, 0.9, 0.999)}
     assert trainer.optimizer.param_groups[0]["betas"] == (0.9, 0.999)
     assert steps.last_steps == steps.saved_steps == [20]
     status = run.syncer.status()

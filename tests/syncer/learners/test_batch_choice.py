@@ -8,6 +8,7 @@ from simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Notice
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
@@ -22,12 +23,12 @@ NUM_STEPS = 40
 class Run(VirtualRun):
     """A run whose learners have the given steps, and connect in that order. An example takes an eighth of a second."""
 
-    def __init__(self, *steps, **settings):
+    def __init__(self, *steps, data=None, **settings):
         self.steps, self.lines, self.notices = list(steps), [], []
         config = SyncerConfig(recipe_learners=1, total_steps=NUM_STEPS, num_fragments=1, sync_every=8, **settings)
         speeds = [Speed(step_seconds=(step.num_examples or 8) / 8, link_seconds=0.001) for step in steps]
         starts = [0.1 * index for index in range(len(steps))]
-        super().__init__(config, [Counting() for _ in steps], speeds, self._keep_line, start_seconds=starts)
+        super().__init__(config, [Counting() for _ in steps], speeds, self._keep_line, data=data, start_seconds=starts)
 
     def _keep_line(self, kind, **fields):
         self.lines.append({"kind": kind, **fields})
@@ -102,6 +103,14 @@ def test_next_learner_sets_the_batch_if_the_first_never_completes_a_step():
     run.at(3, lambda: run.crash(0, math.inf))
     assert run.finish() == NUM_STEPS * 8
     assert "but now the recipe's batch is 8" in run.notices[-1][1]
+
+
+def test_short_last_steps_of_epochs_use_up_steps_as_on_one_machine():
+    data = DataSpec("text", "random", epoch_size=18, step_size=8)
+    run = Run(step(8, num_parts=4), step(8, num_parts=4), data=data)
+    run.finish()
+    (coverage,) = run.syncer.data.coverage()
+    assert coverage.num_trained == pytest.approx(data.position_after(NUM_STEPS), abs=8)
 
 
 def test_first_checkpoint_and_the_tape_hold_the_position_after_the_shares_have_changed():
