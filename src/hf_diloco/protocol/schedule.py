@@ -38,12 +38,14 @@ class StepSpec(NamedTuple):
         num_parts: The batches that it accumulates, or 1 if none of them can be left out.
         is_scalable: Whether the optimizer may be scaled with the combined batch.
         may_shrink: Whether the script lowers its batch when it runs out of memory.
+        takes_all_steps: Whether the script runs to its own last step, however soon the recipe's examples are trained.
     """
 
     num_examples: int = 0
     num_parts: int = 1
     is_scalable: bool = False
     may_shrink: bool = False
+    takes_all_steps: bool = False
 
 
 class Schedule(NamedTuple):
@@ -69,6 +71,7 @@ class Schedule(NamedTuple):
     # With a recipe, the learner counts its examples by these sizes. See protocol/learner/step_examples.py.
     recipe_batch: float = 0.0
     step_examples: float = 0.0  # A whole step of its script has this many.
+    surplus_steps: float = 0.0  # The examples of this many steps of the recipe are trained beyond `progress`.
 
     def mean_part(self, count: int) -> float:
         """Return how many of the batches or examples of its script's step the learner trains on average."""
