@@ -11,7 +11,6 @@ from hf_diloco.cli.branch import branch
 from hf_diloco.errors import ConfigError, DiLoCoWarning
 from hf_diloco.integrations.trainer.length import follow_recipe
 from hf_diloco.monitoring.formatting import steps
-from hf_diloco.monitoring.notices import Notices
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, read_history
@@ -26,7 +25,6 @@ def test_auto_find_batch_size_trains_the_examples_that_it_trains_alone(run):
             raise RuntimeError("CUDA out of memory.")
 
     run = run(recipe_learners=1)
-    notices = Notices(run.directory.tape)
     plain, joined = (learner(run, who, table(200), max_steps=6, auto_find_batch_size=True) for who in (None, 0))
     for trainer in plain, joined:
         trainer.model.register_forward_pre_hook(need_memory, with_kwargs=True)
@@ -34,7 +32,7 @@ def test_auto_find_batch_size_trains_the_examples_that_it_trains_alone(run):
     run.train(joined)
     assert len(reads(joined)) == len(reads(plain)) == 6 * 2
     assert joined.recorder.rates == plain.recorder.rates
-    assert notices.poll() == ["The recipe's batch is 2 examples, from the script of learner 0."]
+    assert (run.directory.load_status().recipe_batch_size, run.lines("warning")) == (2, [])
 
 
 @pytest.mark.parametrize("length", [{"max_steps": 6}, {"num_train_epochs": 3}])
@@ -81,9 +79,8 @@ def test_fractional_intervals_of_a_late_learner_refer_to_the_whole_run(tmp_path)
     assert (trainer.state.max_steps, trainer.state.eval_steps) == (10, 5)
 
 
-@pytest.mark.parametrize("kind", ["stream-recipe-interrupted", "interrupted-sharded"])
-def test_run_of_format_7_has_the_step_of_the_examples_that_it_trained(tmp_path, kind):
-    directory = RunDirectory(unpack("9e787fb", kind, tmp_path), create=False)
+def test_run_of_format_7_has_the_step_of_the_examples_that_it_trained(tmp_path):
+    directory = RunDirectory(unpack("9e787fb", "stream-recipe-interrupted", tmp_path), create=False)
     saved = latest_run(directory)
     expected = saved.facts.coverage[0].num_trained / saved.run_spec.recipe.size
     assert stored_recipe_step(saved, saved.history_in(directory)) == expected

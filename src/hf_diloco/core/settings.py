@@ -180,7 +180,9 @@ class SyncerConfig:
         "large models are downloaded in int8, and slow links switch to smaller formats.",
     )
     total_steps: int | None = _setting(
-        None, "Global step at which the run ends. Default: taken from the first learner's script."
+        None,
+        "Global step at which the run ends or, with recipe_learners, the number of the recipe's steps. Default: taken "
+        "from the first learner's script.",
     )
     num_shards: int | None = _setting(
         None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
@@ -275,9 +277,10 @@ class SyncerConfig:
     )
     recipe_batch_size: int | None = _setting(
         None,
-        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. It needs "
-        "recipe_learners. On a resume, it applies to the remaining steps. Default: recipe_learners times the batch of "
-        "the first learner to connect, unless that one fails before its first step.",
+        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. Leave out "
+        "any accumulation that a loop does not declare to its Accelerator. It needs recipe_learners, and on a resume "
+        "it applies to the remaining steps. Default: recipe_learners times the batch of the first learner to connect, "
+        "unless that one fails before its first step.",
     )
     # `dataclasses.replace` passes this on to the copy. Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
     _origin: InitVar = None  # type: ignore[type-arg]

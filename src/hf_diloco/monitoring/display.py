@@ -57,12 +57,14 @@ class Display:
     """Context manager that shows the status as a live table on a terminal, and as periodic log lines otherwise.
 
     If ``run_dir`` is given, the table's footer shows the command for adding a learner to that run. With
-    ``explains_batch``, it says once what the combined batch has become.
+    ``explains_batch``, it says once what the combined batch has become, or what the recipe's batch is.
     """
 
     def __init__(self, console: Console, run_dir: Path | None = None, *, explains_batch: bool = False) -> None:
         self.console = console
         self._is_batch_notice_due = explains_batch
+        self._explains_batch = explains_batch
+        self._recipe_batch_size: int | None = None
         self._footer = (
             f"To add a learner: hf-diloco status {shlex.quote(str(shorter(run_dir)))} --join" if run_dir else ""
         )
@@ -96,6 +98,9 @@ class Display:
         if self._is_batch_notice_due and len(status.batch_tokens) > 1:
             self._is_batch_notice_due = False
             self.message(combined_batch_notice(status.batch_tokens))
+        if self._explains_batch and status.recipe_batch_size not in (None, self._recipe_batch_size):
+            self._recipe_batch_size = status.recipe_batch_size
+            self.message(f"One step of the recipe has {status.recipe_batch_size:,} examples (--recipe-batch-size).")
         if self._live:
             self._follow_resize(self._live)
             if status != self._last_status:

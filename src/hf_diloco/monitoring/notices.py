@@ -67,8 +67,6 @@ def _text(event: events.Event) -> str | None:
     match event:
         case events.Recovered():
             return f"Resumed the run at step {event.outer_step:,}."
-        case events.RecipeChosen():
-            return event.batch.announcement
         case events.Join() if event.tokens_lost:
             lost = f"at least {event.tokens_lost:,} unmerged tokens were lost"  # as of its last report
             return f"Learner {event.learner_id} restarted; {lost}."

@@ -39,20 +39,6 @@ class RecipeBatch(NamedTuple):
         size = recipe_learners * (step.num_examples or 1)
         return cls(size, first_step, learner_id, is_settled=False, is_known=step.num_examples > 0)
 
-    @property
-    def origin(self) -> str:
-        """Where the size comes from, as a phrase for the user."""
-        return (
-            "from --recipe-batch-size" if self.learner_id is None else f"from the script of learner {self.learner_id}"
-        )
-
-    @property
-    def announcement(self) -> str:
-        """The sentence that tells the user the size. It is empty while the size is unsettled or unknown."""
-        return (
-            f"The recipe's batch is {self.size:,} examples, {self.origin}." if self.is_settled and self.is_known else ""
-        )
-
     def step_after(self, num_examples: float) -> float:
         """Return the recipe's step once the run has trained ``num_examples``."""
         return self.first_step + num_examples / self.size

@@ -106,11 +106,11 @@ def test_next_learner_sets_the_batch_if_the_first_never_completes_a_step():
 
 
 def test_short_last_steps_of_epochs_use_up_steps_as_on_one_machine():
-    data = DataSpec("text", "random", epoch_size=18, step_size=8)
-    run = Run(step(8, num_parts=4), step(8, num_parts=4), data=data)
+    data = DataSpec("text", "random", epoch_size=18, step_size=2)
+    run = Run(step(2), step(2), data=data, recipe_batch_size=8)
     run.finish()
     (coverage,) = run.syncer.data.coverage()
-    assert coverage.num_trained == pytest.approx(data.position_after(NUM_STEPS), abs=8)
+    assert coverage.num_trained == pytest.approx(data._replace(step_size=8).position_after(NUM_STEPS), abs=4)
 
 
 def test_first_checkpoint_and_the_tape_hold_the_position_after_the_shares_have_changed():

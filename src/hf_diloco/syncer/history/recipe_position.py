@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from hf_diloco.protocol.length import Count, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.syncer.status.accounting import Ledger
@@ -30,9 +33,9 @@ def _steps_without_ratio(saved: SavedRun, history: History, ledger: Ledger) -> f
 
 
 def stored_recipe_step(saved: SavedRun, history: History) -> int:
-    """Return the step of its recipe that a stored run has merged."""
+    """Return the step that a stored run has merged, if its length is set in steps of a recipe."""
     ledger = Ledger(saved.run_spec.layout.num_fragments)
     ledger.restore(saved.facts, history, history.merges)
-    recipe = stored_recipe(saved, history, ledger)
-    assert recipe is not None
-    return round(recipe.step_after(ledger.examples_merged))
+    length = replace(saved.run_spec, recipe=stored_recipe(saved, history, ledger)).length
+    global_step = max([saved.facts.outer_step, *(merge.version.outer_step for merge in history.merges)])
+    return round(length.reached(WorkDone(global_step, examples=Count(ledger.examples_merged))))

@@ -7,7 +7,6 @@ place. Choosing the first learner to complete a step instead would favor the one
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 from hf_diloco.protocol.length import Unit
@@ -18,8 +17,6 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.status.accounting import Ledger
-
-logger = logging.getLogger(__name__)
 
 
 class BatchChoice:
@@ -103,8 +100,6 @@ class BatchChoice:
         self._tape.record(events.RecipeChosen(batch=batch))
         self._run_spec.recipe = batch
         self._recipe.set_batch(batch)
-        if batch.announcement:
-            logger.info("[syncer] %s", batch.announcement)
         if batch.size != previous_size:
             for learner_id in sorted(self._have_stepped):
                 text = f"Learner {learner_id} began with a recipe's batch of {previous_size:,} examples, but now"
@@ -123,7 +118,8 @@ class BatchChoice:
     def _describe(self) -> str:
         """Say which batch counts, and what that means for the length of the run."""
         batch, length = self._batch, self._run_spec.length
-        text = f"the recipe's batch is {batch.size:,}, {batch.origin}."
+        origin = "--recipe-batch-size" if batch.learner_id is None else f"the script of learner {batch.learner_id}"
+        text = f"the recipe's batch is {batch.size:,}, from {origin}."
         if length.unit is not Unit.RECIPE_STEPS:
             return f"{text} That sets the size of the steps, and does not change the run's length of {length}."
         num_examples = round((length.amount - batch.first_step) * batch.size)

@@ -165,7 +165,7 @@ def _describe_recipe(status: Status, run: RunCoordinator, progress: float) -> No
     recipe, length = run.run_spec.recipe, run.run_spec.length
     if recipe is None:
         return
-    status.recipe_batch_size = recipe.size if recipe.is_known else None
+    status.recipe_batch_size = recipe.size if recipe.is_known and recipe.is_settled else None
     if length.unit is Unit.RECIPE_STEPS:
         status.recipe_steps = status.recipe_total_steps = int(length.amount)
     elif length.unit is Unit.EPOCHS:
