@@ -132,7 +132,10 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
             assert after.total_steps == NUM_STREAM_STEPS
         else:
             assert (after.recipe_batch_size, after.recipe_total_steps) == (4, NUM_STREAM_STEPS)
-            assert after.coverage[0].num_trained == pytest.approx(4 * NUM_STREAM_STEPS, rel=0.05)
+            assert after.recipe_step == pytest.approx(NUM_STREAM_STEPS, abs=2)
+            # These steps take milliseconds, so a busy syncer stops the learners late. Forgetting the stored position
+            # would add a third.
+            assert NUM_STREAM_STEPS - 2 <= after.coverage[0].num_trained / 4 <= 1.15 * NUM_STREAM_STEPS
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
     elif release in BY_EPOCHS:
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
