@@ -130,6 +130,12 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     if kind.startswith("stream"):
         if kind == "stream-interrupted":
             assert after.total_steps == NUM_STREAM_STEPS
+        else:
+            assert (after.recipe_batch_size, after.recipe_total_steps) == (4, NUM_STREAM_STEPS)
+            assert after.recipe_step == pytest.approx(NUM_STREAM_STEPS, abs=2)
+            # These steps take milliseconds, so a busy syncer stops the learners late. Forgetting the stored position
+            # would add a third.
+            assert NUM_STREAM_STEPS - 2 <= after.coverage[0].num_trained / 4 <= 1.15 * NUM_STREAM_STEPS
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
     elif release in BY_EPOCHS:
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]

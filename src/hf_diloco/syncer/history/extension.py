@@ -7,8 +7,8 @@ from dataclasses import replace
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.identity import find_dataset
 from hf_diloco.errors import ConfigError
+from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
-from hf_diloco.storage.run_length import Unit
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
 from hf_diloco.syncer.learners.admission import rejection_reason
@@ -59,4 +59,4 @@ def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig) -> RunSpec 
 def with_length_of(run_spec: RunSpec, later: RunSpec) -> RunSpec:
     """Return a run's description with the length of a later description of the same run."""
     config = replace(run_spec.config, total_steps=later.config.total_steps, total_tokens=later.config.total_tokens)
-    return replace(later, config=config, training_key=run_spec.training_key)
+    return replace(later, config=config, training_key=run_spec.training_key, recipe=run_spec.recipe)
