@@ -184,6 +184,8 @@ MOVED_MODULES: dict[str, list[str]] = {
     "syncer.history_check": ["syncer.history.history_check"],
     "syncer.initialization": ["storage.global_model.initialization"],
     "syncer.inspection": ["syncer.merge.updates"],
+    "storage.run_length": ["protocol.length"],
+    "syncer.learners.workload": ["protocol.syncer.workload"],
     "syncer.learners.deliveries": ["protocol.syncer.deliveries"],
     "syncer.learners.hangs": ["protocol.syncer.hangs"],
     "syncer.learners.interruptions": ["protocol.syncer.interruptions"],

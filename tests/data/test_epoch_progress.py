@@ -11,6 +11,7 @@ from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.integrations.shared.progress import RunProgress
 from hf_diloco.protocol.data_records import DataSpec, StepData
 from hf_diloco.protocol.messages import DataReport
+from hf_diloco.protocol.syncer.members import Members
 
 pytestmark = pytest.mark.fast
 
@@ -50,6 +51,6 @@ def test_discarded_steps_stop_counting_without_a_later_merge():
     steps = tuple(StepData(number + 1, ((number, number + 1),)) for number in range(8))
     ledger.record(0, DataReport(first_record=0, steps=steps))
     ledger.merged(0, "a", 0, at_step=2, num_steps=2)
-    assert ledger.read({}, 0.0).share == pytest.approx(0.8)
+    assert ledger.read(Members(SyncerConfig()), 0.0).share == pytest.approx(0.8)
     ledger.record(0, DataReport(first_record=8, settled_until=7))
-    assert ledger.read({}, 0.0).share == pytest.approx(0.3)
+    assert ledger.read(Members(SyncerConfig()), 0.0).share == pytest.approx(0.3)

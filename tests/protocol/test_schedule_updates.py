@@ -3,14 +3,11 @@
 import pytest
 
 from hf_diloco import SyncerConfig
-from hf_diloco.protocol.length import Count, Tokens, WorkDone
-from hf_diloco.protocol.messages import Goodbye, Hello, ScheduleApplied
+from hf_diloco.protocol.messages import Hello, ScheduleApplied
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.protocol.syncer.ending import Ending, RunPhase
 from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.schedules import Schedules
-from hf_diloco.protocol.syncer.workload import Workload
 
 pytestmark = pytest.mark.fast
 
@@ -87,42 +84,3 @@ def test_progress_is_announced_to_a_learner_that_pauses():
     assert schedules.take_paused(0.1, 1.5) == []
     assert schedules.take_paused(0.2, 3.0) == [members[0], members[1]]
     assert schedules.take_paused(0.2001, 4.0) == []
-
-
-@pytest.mark.parametrize(("share", "ends_at"), [(0.1, 3600), (0.99, 11)])
-def test_incomplete_run_waits_for_a_learner_that_restarts(share, ends_at):
-    members, _ = start()
-    add_learners(members, 1, 1)
-    members[0].transition(Event.FINISHES)
-    members[1].transition(Event.DISCONNECTS)
-    members.refresh(0.0)
-    workload = Workload(members)
-    workload.record(Tokens(100), WorkDone(tokens=Count(100 * share)), 10)
-    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING, workload)
-    assert not ending.stop_stragglers(0.0)
-    assert not ending.begins_to_drain(ends_at - 2)
-    assert ending.begins_to_drain(ends_at)
-
-
-@pytest.mark.parametrize(
-    ("goodbye", "absent_since", "ends_at"),
-    [
-        ({"is_early_stop": True}, 95, 105),
-        ({}, 95, 3695),
-        ({"is_early_stop": True}, 101, None),  # it had continued, and is expected to restart
-        ({"is_eviction": True}, 95, None),
-    ],
-)
-def test_wait_for_an_absent_learner_depends_on_why_the_other_has_left(goodbye, absent_since, ends_at):
-    members, _ = start()
-    add_learners(members, 1, 1)
-    members[0].transition(Event.LEAVES)
-    members[1].transition(Event.DISCONNECTS)
-    members[1].absent_since = absent_since
-    members.refresh(101.0)
-    ending = Ending(SyncerConfig(), members, RunPhase.TRAINING, Workload(members))
-    ending.record_goodbye(Goodbye(reason="", **goodbye), 100.0)
-    assert not ending.begins_to_drain(ends_at - 1 if ends_at else 1e9)
-    if ends_at:
-        assert ends_at in ending.deadlines(101.0) + members.deadlines()
-        assert ending.begins_to_drain(ends_at)

@@ -113,7 +113,7 @@ def test_short_run_waits_for_a_long_evaluation_only_if_much_work_would_be_lost(u
     assert run.syncer.progress.share(run.now) > 0.95
 
 
-@pytest.mark.parametrize("kind", ["pause", "preemption"])
+@pytest.mark.parametrize("kind", ["pause", "preemption", "crash"])
 def test_run_waits_for_the_only_reader_of_a_dataset(kind):
     site = machine(dataset="own", num_examples=20, incident=Incident(kind, 10, 1000))
     run = start(machine(num_examples=20), site)

@@ -61,7 +61,7 @@ def syncer(
         typer.Option("--no-tls", help="Disable TLS. Use this only on an encrypted network.", rich_help_panel=NETWORK),
     ] = False,
     extend: Annotated[
-        bool, typer.Option("--extend", help="If the run has finished, continue it when a learner asks for more.")
+        bool, typer.Option("--extend", help="If the run has finished, continue it for unread data or a greater length.")
     ] = False,
     print_log: Annotated[
         bool, typer.Option("--print-log", help="Print the log instead of writing it to DIR/logs/syncer.log.")

@@ -196,8 +196,9 @@ class SyncerConfig:
     )
     finish_wait_seconds: float = _setting(
         DefaultNumber(60),
-        "How long other learners may keep training after the first learner has finished. The default is 60, or the "
-        "duration of 10 steps if that is longer.",
+        "How long the others may train after a learner has completed the run. The default is 60, or 10 steps if that "
+        "is longer; it also stops much slower learners at once, waits longer for an evaluation, and gives the only "
+        "reader of a dataset an hour to return. An explicit value replaces all of these.",
     )
     link_timeout_seconds: float = _setting(
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."

@@ -352,6 +352,8 @@ class Exchange:
             self.send(request)
         if isinstance(message, ms.Notice):
             self._notices.put(message.text)
+        elif isinstance(message, ms.Waiting):
+            logger.warning("[learner %d] %s", self._learner_id, message.text)
         elif isinstance(message, ms.SendContentKeys) and self.with_content_keys is not None:
             spec = self.with_content_keys()
             with self._changed:

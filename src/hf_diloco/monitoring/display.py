@@ -33,6 +33,7 @@ from hf_diloco.monitoring.formatting import (
     start_gate,
     steps_line,
     tokens_line,
+    wait_lines,
     waste_lines,
     word,
 )
@@ -150,7 +151,7 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []
-    below += [Text(line, "yellow") for line in waste_lines(status)]
+    below += [Text(line, "yellow") for line in (*wait_lines(status), *waste_lines(status))]
     if stall := stall_line(status):
         below.append(Text(stall, "red"))
     if footer and status.state not in OVER:

@@ -61,7 +61,7 @@ def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
     headline = [f"{word(status.state)}{start_gate(status)}", steps_line(status), merges_line(status)]
     return [
         " · ".join(headline),
-        *(f"  {line}" for line in (stall_line(status), *details, *waste_lines(status)) if line),
+        *(f"  {line}" for line in (stall_line(status), *wait_lines(status), *details, *waste_lines(status)) if line),
     ]
 
 
@@ -105,6 +105,11 @@ def steps_line(status: Status) -> str:
 def stall_line(status: Status) -> str:
     """Say why the syncer is silent, or return an empty string."""
     return f"stalled: {word(status.stalled_because, 200)}" if status.stalled_because else ""
+
+
+def wait_lines(status: Status) -> list[str]:
+    """Say what the run has long been waiting for, until when, and how to end the wait."""
+    return [word(text, 400) for text in status.wait_notes]
 
 
 def merges_line(status: Status) -> str:

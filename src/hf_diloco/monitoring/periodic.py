@@ -28,7 +28,8 @@ class PeriodicStatus:
             return []
         now = time.monotonic()
         connected = [learner.is_connected for learner in status.learners]
-        situation = status.state, status.learners_here, status.unavailable_shards, not status.mirror_error, connected
+        waits = status.learners_here, status.unavailable_shards, len(status.wait_notes)
+        situation = status.state, waits, not status.mirror_error, connected
         interval = min(_INTERVAL_FRACTION * (now - self._started_at), _MAX_INTERVAL_SECONDS)
         if now - self._printed_at < max(interval if situation == self._situation else 0, _MIN_INTERVAL_SECONDS):
             return []

@@ -58,10 +58,13 @@ class Ancestry(NamedTuple):
         """The number of merged tokens that rollbacks have discarded."""
         return sum(fork.tokens_undone for fork in self.forks)
 
-    def run_key(self, length: float) -> str:
+    def run_key(self, length: float, num_reopenings: int = 0) -> str:
         """Return the key of this history with a length in steps or epochs, or an empty string if the id is unknown."""
         rollback = self.last("rollback")
         amount = str(length).removesuffix(".0")  # a restart can turn 2 epochs into 2.0
+        # A run that is reopened at the same length gets a new result too, which must replace the earlier one.
+        if num_reopenings:
+            amount += f"+{num_reopenings}"
         return self.run_id and f"{self.run_id}/{rollback.incarnation if rollback else 0}/{amount}"
 
     def is_current(self, run_key: str) -> bool:

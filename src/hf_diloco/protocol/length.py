@@ -13,6 +13,7 @@ from enum import Enum
 from typing import ClassVar, NamedTuple
 
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.wait_reason import Wait
 
 
 class Unit(Enum):
@@ -70,6 +71,7 @@ class DataRead(NamedTuple):
         shares_left: By dataset, what its rest adds to ``share``.
         share_per_example: What one example adds to it.
         is_complete: Whether all epochs are merged, or no remaining learner can train on the rest.
+        waits: What the learners that are out of data wait for.
     """
 
     datasets: Mapping[int, str] = {}
@@ -77,6 +79,7 @@ class DataRead(NamedTuple):
     shares_left: Mapping[str, float] = {}
     share_per_example: float = 0.0
     is_complete: bool = False
+    waits: tuple[Wait, ...] = ()
 
 
 class WorkDone(NamedTuple):

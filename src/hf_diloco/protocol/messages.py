@@ -640,6 +640,13 @@ class Released:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Waiting:
+    """Tells a learner that has nothing to train what the run waits for."""
+
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class Notice:
     """A warning to show in the learner's log."""
 
@@ -693,7 +700,7 @@ Message = (
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
     | SetSchedule | ScheduleApplied | WholeSteps | TrainedExamples | OfferBase | Probe
     | Welcome | SendValues | SendProbes | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
-    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
+    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | Waiting | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying
 )  # fmt: skip
 

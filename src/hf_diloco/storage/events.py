@@ -233,6 +233,22 @@ class Late(Event, kw_only=True, tag="late"):
     reason: str = ""
 
 
+class Wait(Event, kw_only=True, tag="wait"):
+    """Records that the run is waiting for a learner, and for how much longer if nothing changes."""
+
+    learner_id: int | None = None
+    reason: str = ""  # the value of a `WaitReason`
+    max_seconds: float | None = None
+
+
+class Waited(Event, kw_only=True, tag="waited"):
+    """Records that a wait of at least a second has ended."""
+
+    learner_id: int | None = None
+    reason: str = ""
+    lasted_seconds: float = 0.0
+
+
 class Refusal(Event, kw_only=True, tag="refusal"):
     """Records that the syncer rejected a learner or an update, or that a learner rejected a merged fragment."""
 

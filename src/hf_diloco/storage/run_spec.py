@@ -24,7 +24,7 @@ from hf_diloco.protocol.syncer.flow import min_num_fragments
 from hf_diloco.storage import events
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
-_OPTIONAL = ("training_key", "estimated_steps", "decay_share")
+_OPTIONAL = ("training_key", "estimated_steps", "decay_share", "num_reopenings")
 
 
 @renamed(objection="rejection_reason", lengthen="extend")
@@ -42,6 +42,7 @@ class RunSpec:
     training_key: str = ""  # the run key at the time when `hello.training` was set
     estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
     decay_share: float = 0.0  # see `Schedule`
+    num_reopenings: int = 0  # The run was extended this often at the same length, to train unread data.
     recipe: RecipeBatch | None = None  # With `recipe_learners`, syncer/learners/batch_choice.py keeps this up to date.
 
     rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")

@@ -94,6 +94,7 @@ class Facts:
     global_step: int = 0  # the clock, which is ahead of ``outer_step`` if the last rounds had nothing to merge
     lost_until: int = 0  # the step of the newest merge that a recovery has lost, which a learner may still hold
     missed_stop: list[int] = field(default_factory=list)  # learners that may have trained on after `hf-diloco stop`
+    has_stopped_early: bool = False  # A learner's script considered the training done.
 
 
 def save_run(

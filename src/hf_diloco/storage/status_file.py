@@ -50,6 +50,15 @@ class BetterModel(Struct, kw_only=True):
     checkpoint_step: int | None = None  # of the checkpoint that was kept for it
 
 
+class WaitStatus(Struct, kw_only=True):
+    """One thing that the run waits for. ``max_seconds`` is the time until its deadline, if it has one."""
+
+    learner_id: int | None = None
+    reason: str = ""  # the value of a `WaitReason`
+    lasted_seconds: float = 0.0
+    max_seconds: float | None = None
+
+
 class LearnerStatus(Struct, kw_only=True):
     """Status of one learner. Token counts are cumulative across restarts."""
 
@@ -167,6 +176,8 @@ class Status(Struct, kw_only=True):
     loss_spikes: Annotated[int, _help("Spikes of the training loss since the syncer started.")] = 0
     seconds_since_merge: Annotated[float | None, _help("Time without a merge. Grows while the run is stalled.")] = None
     stalled_because: str | None = None  # the cause and the remedy, in the state "silent"
+    waits: list[WaitStatus] = field(default_factory=list)
+    wait_notes: list[str] = field(default_factory=list)  # These describe the long waits, with their remedies.
     automatic_settings: list[str] = field(default_factory=list)  # those that follow the links
     step_seconds: Annotated[float | None, _help("Duration of a step on the learner that sets the pace.")] = None
 
@@ -257,6 +268,7 @@ def without_live_values(values: dict[str, Any]) -> dict[str, Any]:
         values["state"] = SILENT
     if values.get("state") in ("stopped", NO_SYNCER, SILENT):
         values |= {name: None for name in _LIVE_VALUES if name in values}
+        values |= {name: [] for name in ("waits", "wait_notes") if name in values}
         for learner in values.get("learners", ()):
             learner |= {name: None for name in _LIVE_VALUES if name in learner}
             if learner.get("state") in ("joining", "training", "idle"):

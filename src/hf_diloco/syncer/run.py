@@ -59,6 +59,7 @@ from hf_diloco.syncer.shards.owner import POLL_SECONDS
 from hf_diloco.syncer.shards.remote import Reachable, ShardLost
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.health import RunHealth
+from hf_diloco.syncer.status.wait_report import WaitReport
 
 logger = logging.getLogger(__name__)
 
@@ -136,6 +137,7 @@ class RunCoordinator:
         self.progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
+        self.wait_report = WaitReport(self.rounds, links, tape)
         self.hangs = self.rounds.hangs
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
@@ -233,7 +235,7 @@ class RunCoordinator:
             to_welcome += [one.learner_id for one in self.rounds.members.connected() if one.learner_id != learner_id]
         self._constants.forget(learner_id)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
-        run_key = self.ancestry.run_key(self.run_spec.length.amount)
+        run_key = self.ancestry.run_key(self.run_spec.length.amount, self.run_spec.num_reopenings)
         welcome = replace(welcome, shares_constants=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
@@ -520,10 +522,12 @@ class RunCoordinator:
                     self._count_work()
                     self._updates.detector.forget(action.learner_id)
                 case SaveFinal():
+                    self.wait_report.update(time.monotonic())
                     self._updates.drop()  # now, because a shard that restarts during the save forgets the update
                     self.save()
                     if self.saved:  # else the syncer was stopped while a shard was missing
                         self._actions.extend(self.rounds.saved(time.monotonic()))
+        self.wait_report.update(time.monotonic())
 
     def _send(self, action: ms.Send) -> None:
         message = action.message
@@ -602,6 +606,7 @@ class RunCoordinator:
             global_step=self.outer_step,
             lost_until=self._lost_until,
             missed_stop=self.progress.missed_stop(),
+            has_stopped_early=self.rounds.has_stopped_early,
         )
 
     def save(self) -> None:

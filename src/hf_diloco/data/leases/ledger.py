@@ -9,7 +9,7 @@ depends on the number of learners, failures and files, not on the number of exam
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import chain
 
@@ -27,7 +27,8 @@ from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
 from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Activity, Connection
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member
+from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member, Members
+from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are
 _MIN_IDLE_STEPS = 3
@@ -244,7 +245,7 @@ class DataLedger:
             num_left[name] = max(data.spec.limit - num_read, 0)
         return num_left
 
-    def read(self, members: Mapping[int, Member], now: float) -> DataRead:
+    def read(self, members: Members, now: float) -> DataRead:
         """Return who reads which dataset, and how far a run by epochs has got."""
         datasets = {learner_id: reader.dataset for learner_id, reader in self._readers.items()}
         if not any(data.spec.num_epochs for data in self._datasets.values()):
@@ -257,7 +258,24 @@ class DataLedger:
             shares_left={name: count * share_per_example for name, count in num_left.items()},
             share_per_example=share_per_example,
             is_complete=all(self._is_done(data, members, now) for data in self._datasets.values()),
+            waits=tuple(self._waits(members)) if members.resting else (),
         )
+
+    def _waits(self, members: Members) -> Iterator[Wait]:
+        """Name the learners that keep a dataset from being complete."""
+        for name, data in self._datasets.items():
+            if not data.unread((0, data.spec.limit)):
+                continue
+            readers = self._active(name)
+            if not readers:
+                yield from self._waits_for_return(data, members)
+            waiter = next((member for member in members.resting if member.learner_id in readers), None)
+            for member in filter(None, map(members.get, readers)):
+                reader = readers[member.learner_id]
+                if reader.held or reader.unmerged or waiter is None:
+                    reason = WaitReason.HELD_DATA if member.activity is Activity.ACTIVE else WaitReason.DELIVERY
+                    until = self._expires_at(member.learner_id, member, name if waiter else None, waiter)
+                    yield Wait(member.learner_id, reason, until)
 
     def _share(self, num_left: Mapping[str, int]) -> float:
         if len(num_left) > 1 and self.state.progress.datasets:
@@ -436,16 +454,15 @@ class DataLedger:
             return True
         if readers := self._active(data.spec.dataset):
             return not any(map(self._has_work, readers))
-        return all(
-            member.connection is not Connection.ABSENT or now >= member.absent_since + self._return_seconds(member)
-            for member in filter(None, map(members.get, data.learner_ids))
-        )
+        return all(now >= wait.until for wait in self._waits_for_return(data, members))
 
-    def _return_seconds(self, member: Member) -> float:
-        """Return how long a dataset without readers waits for an absent one. One that was preempted should restart."""
-        if member.was_preempted and self._config.is_automatic("finish_wait_seconds"):
-            return RETURN_SECONDS
-        return self._config.finish_wait_seconds
+    def _waits_for_return(self, data: DatasetState, members: Mapping[int, Member]) -> Iterator[Wait]:
+        """Give the absent learners of a dataset without readers time to restart, whatever has ended them."""
+        config = self._config
+        seconds = RETURN_SECONDS if config.is_automatic("finish_wait_seconds") else config.finish_wait_seconds
+        for member in filter(None, map(members.get, data.learner_ids)):
+            if member.connection is Connection.ABSENT:
+                yield Wait(member.learner_id, WaitReason.ONLY_READER, member.absent_since + seconds)
 
 
 def _new_dataset(spec: DataSpec) -> DatasetState:

@@ -67,7 +67,7 @@ class Deliveries:
         if self._unit is Unit.EPOCHS or member.instruction not in MAY_TRAIN or member.activity in FINISHED:
             return None
         is_done = is_waiting and (not has_step_left or self._is_rest_negligible(member))
-        if is_done and not self._may_lose_work(now):
+        if is_done and not self.at_risk(now):
             return _stop(member)
         is_spared = is_done or self._leaves_rest_to_others(member, now)
         member.transition(Event.SPARED if is_spared else Event.NEEDED)
@@ -79,7 +79,7 @@ class Deliveries:
     def stop_if_delivered(self, now: float) -> list[Send]:
         """Stop the learners that stand by, if a merge has secured the last tokens of the run."""
         spared = [member for member in self._members.connected() if member.instruction is Instruction.STAND_BY]
-        if not spared or self._may_lose_work(now):
+        if not spared or self.at_risk(now):
             return []
         return [_stop(member) for member in spared if self._is_rest_negligible(member)]
 
@@ -97,10 +97,10 @@ class Deliveries:
         delivery = self._workload.share_per_second(member) * self._delivery_seconds(member)
         return self._workload.share_left(member) <= max(rounding, min(delivery, NEGLIGIBLE_SHARE))
 
-    def _may_lose_work(self, now: float) -> bool:
-        """Return whether the run counts on steps that another learner would have to repeat if they never arrive."""
+    def at_risk(self, now: float) -> list[Member]:
+        """Return the learners with steps that the run counts on, and another would repeat if they never arrive."""
         helping = [member for member in self._members.expected(now) if member.can_help]
-        return len(helping) > 1 and any(self._has_work_at_risk(member, now) for member in helping)
+        return [member for member in helping if self._has_work_at_risk(member, now)] if len(helping) > 1 else []
 
     def _has_work_at_risk(self, member: Member, now: float) -> bool:
         if member.connection not in LINKED:

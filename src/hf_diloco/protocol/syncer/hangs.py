@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 
 from hf_diloco.protocol.syncer.member_states import IN_ROUNDS, LINKED, RELEASED, STARTED
-from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
+from hf_diloco.protocol.syncer.members import Member
 
 HUNG_SECONDS = 300.0
 
@@ -40,10 +40,10 @@ class Hangs:
         """Return the learners that have begun to hang, with the seconds since their last progress."""
         found = {}
         for learner_id, member in self._members.items():
-            if member.is_hung or not (is_stalled(member, now) or _owes_heartbeats(member)):
+            if member.is_hung or not (is_stalled(member, now) or owes_heartbeats(member)):
                 continue
             seconds = now - self._alive_at.setdefault(learner_id, now)
-            if seconds >= max(HUNG_SECONDS, IDLE_STEPS * member.step_seconds):
+            if seconds >= member.timeout(HUNG_SECONDS):
                 found[learner_id] = seconds
         return found
 
@@ -52,7 +52,8 @@ class Hangs:
         return {who: f"hung: no progress for {now - self._alive_at[who]:.0f} s" for who in self.hung}
 
 
-def _owes_heartbeats(member: Member) -> bool:
+def owes_heartbeats(member: Member) -> bool:
+    """Return whether a learner has begun to send ``Alive`` messages, and should still do so."""
     return member.connection in LINKED and member.instruction in IN_ROUNDS and member.alive_at > -math.inf
 
 

@@ -101,7 +101,6 @@ class Member:
     linked_at: float = 0.0  # when it last connected
     absent_since: float = 0.0  # when it last disconnected
     absent_because: str = ""  # why it last disconnected
-    was_preempted: bool = False  # at that time
     released_at: float = 0.0
     awaited_until: float = -math.inf  # if it lost its connection while it fetched the final parameters
     global_step: int = 0
@@ -215,11 +214,20 @@ class Member:
     def num_late_requests(self) -> int:
         return sum(request.is_late for request in self.requests.values())
 
+    @property
+    def heard_at(self) -> float:
+        """When the learner last connected, disconnected or showed that it works."""
+        return max(self.absent_since, self.linked_at, self.alive_at, self.progressed_at or 0.0)
+
+    def timeout(self, seconds: float) -> float:
+        """Return a timeout, lengthened if the learner's steps are so long that it would cover only a few."""
+        return max(seconds, IDLE_STEPS * self.step_seconds)
+
     def idle_at(self) -> float | None:
         """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""
         if self.activity is not Activity.ACTIVE or self.to_merge or self.progressed_at is None:
             return None
-        return self.progressed_at + max(IDLE_SECONDS, IDLE_STEPS * self.step_seconds)
+        return self.progressed_at + self.timeout(IDLE_SECONDS)
 
     def present(self, now: float) -> bool:
         """Return whether the learner can take part in a round."""
@@ -294,6 +302,7 @@ class Members(dict[int, Member]):
         self._num_retired = 0  # of those that left permanently
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         self.working: list[Member] = []  # likewise; see :meth:`_is_working`
+        self.resting: list[Member] = []  # the present learners that could help, but have nothing to train
         self.written_off: set[int] = set()  # the ids of those whose unmerged steps are not expected to arrive
         self.pace_candidates: list[Member] = []  # the present learners that the clock and the link plan may follow
         # the candidate with the K-th largest global step, or the slowest if there are fewer than K
@@ -310,6 +319,7 @@ class Members(dict[int, Member]):
         first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
         self.working = [member for member in self.values() if self._is_working(member, now)]
+        self.resting = [one for one in self.present if one.activity is not Activity.ACTIVE and one.can_help]
         holders = {member.learner_id for member in self.connected() if member.can_help}
         self.written_off = self.keys() - holders - self.may_return(now)
 
@@ -365,6 +375,15 @@ class Members(dict[int, Member]):
         num_others = max(self._config.expected_learners - self._num_retired, len(self)) - num_done
         return max(min(self._config.min_quorum, num_others), 1)
 
+    def num_training(self, now: float) -> int:
+        """Count the learners that the status shows as training."""
+        return sum(member.state(now) == "training" for member in self.values())
+
+    def lacks_quorum(self, now: float) -> bool:
+        """Return whether merges pause because too few learners train. A quorum of one is never lacking."""
+        quorum = self.quorum()
+        return quorum > 1 and self.num_training(now) < quorum
+
     @property
     def pace_seconds(self) -> float:
         return self.pace_setter.step_seconds if self.pace_setter else 1.0
@@ -398,6 +417,4 @@ class Members(dict[int, Member]):
                 deadlines.append(idle_at)
             if member.connection is Connection.ABSENT:
                 deadlines.append(member.absent_since + timeout)
-            if member.instruction in RELEASED and member.connection is not Connection.LEFT:
-                deadlines.append(member.released_at + timeout)
         return deadlines

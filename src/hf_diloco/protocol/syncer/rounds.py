@@ -42,8 +42,10 @@ from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.standings import Standings
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier, Supplier
 from hf_diloco.protocol.syncer.traffic import Traffic
+from hf_diloco.protocol.syncer.waits import Waits
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.protocol.syncer.workload import Workload
+from hf_diloco.protocol.wait_reason import Wait
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,6 +133,7 @@ class Rounds:
         self._ending = Ending(config, self.members, phase, self.workload)
         self.deliveries = Deliveries(config, self.members, self.traffic, self.workload)
         self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self.workload)
+        self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries)
         self.hangs = self._standings.hangs
         self.rivals = Rivals(self.current, self.shares, self.open_rounds)
         self.has_values = recovered is not None
@@ -148,6 +151,8 @@ class Rounds:
         self._num_awaited = config.expected_learners  # at the start
         self._starts_at = math.inf  # at the latest
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
+        self.waits: list[Wait] = []  # as of the last input
+        self._ticked_at = now
         self.wake_at: float | None = None  # the next time at which to call `tick`
         self._actions: list[Action] = []
 
@@ -284,7 +289,8 @@ class Rounds:
         self._to_publish.update(fragment_indices)
 
     def tick(self, now: float) -> list[Action]:
-        """Return the actions that are due at time ``now``. Should be called when ``wake_at`` is reached."""
+        """Return the actions that are due. Call this when ``wake_at`` is reached and no message is left to handle."""
+        self._ticked_at = now
         self._actions += self._standings.check_hangs(now)
         return self._next_actions(now)
 
@@ -292,6 +298,11 @@ class Rounds:
     def phase(self) -> RunPhase:
         """The current phase of the run."""
         return self._ending.phase
+
+    @property
+    def has_stopped_early(self) -> bool:
+        """Whether the script of a learner has considered the training done."""
+        return self._ending.has_stopped_early
 
     def present(self, now: float) -> list[Member]:
         """Return the learners that can take part in a round."""
@@ -308,7 +319,7 @@ class Rounds:
 
     def done(self, now: float) -> bool:
         """Return whether the final model is saved and every learner has received it, left or timed out."""
-        return self._ending.done(now)
+        return self.phase is RunPhase.FINISHED and not self._waits.at(now)
 
     # Message handlers
 
@@ -400,7 +411,6 @@ class Rounds:
         if member.connection in LINKED:
             member.absent_since = now
             member.absent_because = message.reason
-            member.was_preempted = message.preempted
             self._standings.record_goodbye(member, message, now)
             is_unannounced = member.connection is Connection.CONNECTED and not message.preempted
             if is_unannounced and self.traffic.model_seconds(member.download_seconds_per_byte):
@@ -522,6 +532,8 @@ class Rounds:
             self._conclude(now)
         self._publish()
         self._actions += self._ending.release(self.current, now)
+        if self.phase is not RunPhase.TRAINING:
+            self.waits = self._waits.at(now)
         self.wake_at = self._next_deadline(now)
         actions = self._actions
         self._actions = []
@@ -606,11 +618,9 @@ class Rounds:
     def waits_for(self, now: float) -> dict[str, float | None]:
         """Return the required and current learner counts if the run is waiting for learners, or an empty dict."""
         if self.started:
-            quorum = self.members.quorum()
-            num_training = sum(member.state(now) == "training" for member in self.members.values())
-            # Waiting for a quorum of one is not reported.
-            waits = self.phase is RunPhase.TRAINING and num_training < quorum > 1
-            return {"learners_needed": quorum, "learners_here": num_training} if waits else {}
+            if self.phase is not RunPhase.TRAINING or not self.members.lacks_quorum(now):
+                return {}
+            return {"learners_needed": self.members.quorum(), "learners_here": self.members.num_training(now)}
         return {
             "learners_needed": self._num_awaited,
             "learners_here": sum(member.healed for member in self.members.connected()),
@@ -629,11 +639,19 @@ class Rounds:
         delivering = [one for one in self.members.present if one.to_merge and self.traffic.is_awaited(one)]
         self._due.expedite(delivering, self.open_rounds.opened, self.outer_step)
 
+    @property
+    def _may_drain(self) -> bool:
+        return not self.waits and self.phase is RunPhase.TRAINING and self.members.suspended_until is None
+
     def _finish(self, now: float) -> None:
-        if self.members.suspended_until is not None:
-            return
-        self._actions += self._ending.stop_stragglers(now)
-        if self.started and self._ending.begins_to_drain(now):
+        if self.members.suspended_until is None:
+            self._actions += self._ending.stop_stragglers(now)
+        if self.phase is RunPhase.TRAINING:
+            self.waits = self._waits.at(now, None if self.started else self._starts_at)
+        # If the syncer has stalled, as on a full disk, a learner only seems silent, and its reports are still queued.
+        # A wait therefore expires only in a tick, which comes after them.
+        if self._may_drain and not self._waits.at(self._ticked_at):
+            self._ending.drain()
             # With a quorum above 1, the clock has followed a slower learner than the one that finished the run.
             finished_steps = [member.global_step for member in self.members.values() if member.activity in FINISHED]
             self.outer_step = max([self.outer_step, *finished_steps]) + 1
@@ -663,9 +681,11 @@ class Rounds:
             self._actions.append(Send(tuple(learner_ids), message))
 
     def _next_deadline(self, now: float) -> float | None:
-        deadlines = self._ending.deadlines(now) + self.members.deadlines()
-        if not self.started:
-            deadlines.append(self._starts_at)
+        if self._may_drain:
+            return math.nextafter(now, math.inf)
+        deadlines = [wait.until for wait in self.waits] + self.members.deadlines()
+        if self.phase is RunPhase.TRAINING and self._ending.finish_at is not None:
+            deadlines.append(self._ending.finish_at)
         return min((deadline for deadline in deadlines if now < deadline < math.inf), default=None)
 
 

@@ -41,7 +41,10 @@ def is_longer(run_spec: RunSpec, config: SyncerConfig, epochs: float | None) -> 
 
 
 def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig) -> RunSpec | None:
-    """Return a new ``RunSpec`` if the learner or the syncer's option requests a longer run, otherwise ``None``."""
+    """Return a new ``RunSpec`` if the learner or the syncer's option requests a longer run, otherwise ``None``.
+
+    A run that left data unread is reopened at the same length, unless a script had stopped it early.
+    """
     run_spec = saved.run_spec
     unit, amount = run_spec.length.unit.given, run_spec.length.amount
     wanted = _given_lengths(config, None).get(unit, 0)
@@ -50,9 +53,13 @@ def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig) -> RunSpec 
     elif unit is Unit.STEPS and hello.total_steps and hello.steps_from_epochs == run_spec.hello.steps_from_epochs:
         is_raised = hello.total_steps > amount * (_MIN_GROWTH if hello.steps_from_epochs else 1)
         wanted = hello.total_steps if is_raised else wanted
-    if wanted <= amount:
+    has_unread = unit is Unit.EPOCHS and any(dataset.num_unread for dataset in saved.facts.coverage)
+    if wanted > amount:
+        longer = run_spec.with_length(wanted)
+    elif wanted == amount and has_unread and not saved.facts.has_stopped_early:
+        longer = replace(run_spec.with_length(amount), num_reopenings=run_spec.num_reopenings + 1)
+    else:
         return None
-    longer = run_spec.with_length(wanted)
     return None if rejection_reason(longer, hello) else longer
 
 

@@ -51,6 +51,8 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status = _while_waiting(process, now) if run is None else _while_running(run, now)
     if process.is_stopping and status.state != "finished":
         status.state = "stopped"
+    if process.is_stopping or (run is not None and run.rounds.done(now)):
+        status.waits, status.wait_notes = [], []
     status.version = hf_diloco.__version__
     status.address = process.links.address
     status.seconds = round(process.uptime_seconds, 1)
@@ -144,6 +146,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.overlap = run.overlap.latest
     status.saved_model_loss = run.evaluations.final.loss_of(run.state.digests)
     run.health.describe(status)
+    run.wait_report.describe(status, now)
     for learner in status.learners:
         if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:
             learner.evicted = True

@@ -1,0 +1,101 @@
+"""The reasons for which a run waits, and what the user can do about each. protocol/syncer/waits.py has the rules."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from datetime import timedelta
+from enum import Enum
+from typing import NamedTuple
+
+_MAX_NAMES = 8
+
+
+class WaitReason(str, Enum):
+    """Why a run does not move on to its next phase. The values are stored in the status and on the tape."""
+
+    START = "start"
+    TRAINING = "training"
+    QUORUM = "quorum"
+    RECONNECTION = "reconnection"
+    RESTART = "restart"
+    ONLY_READER = "only_reader"
+    HELD_DATA = "held_data"
+    DELIVERY = "delivery"
+    CONTINUATION = "continuation"
+    LAST_STEPS = "last_steps"
+    PAUSE = "pause"
+    SAVED_WORK = "saved_work"
+    FINAL_UPDATES = "final_updates"
+    DOWNLOAD = "download"
+    EXIT = "exit"
+
+
+class Wait(NamedTuple):
+    """One thing that a run waits for.
+
+    Attributes:
+        learner_id: The learner that is waited for, or None if any would do.
+        reason: What the run expects of it.
+        until: When the run stops waiting, unless it hears from the learner before.
+    """
+
+    learner_id: int | None
+    reason: WaitReason
+    until: float = math.inf
+
+
+class _Wording(NamedTuple):
+    action: str
+    remedy: str
+    # Whether the deadline moves for as long as the learner makes progress.
+    is_renewed: bool = False
+
+
+_EVICT = "To go on without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine."
+_EVICT_WITH_LOSS = f"{_EVICT} That discards its unmerged work."
+_STOP_SYNCER = "The run is saved, so you can stop the syncer."
+
+_WORDINGS = {
+    WaitReason.START: _Wording("to join", "Start one, or lower --expected-learners."),
+    WaitReason.TRAINING: _Wording("to train the rest", "To stop early, run `hf-diloco stop RUN_DIR`.", is_renewed=True),
+    WaitReason.QUORUM: _Wording("to complete the quorum", "Start one, or resume with a lower --min-quorum."),
+    WaitReason.RECONNECTION: _Wording("to reconnect", "The limit is --link-timeout-seconds."),
+    WaitReason.RESTART: _Wording(
+        "to continue the training",
+        "Restart it. To end without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine, or `hf-diloco "
+        "stop RUN_DIR` if no other learner is left.",
+    ),
+    WaitReason.ONLY_READER: _Wording("to return, because no other learner has its data", f"Restart it. {_EVICT}"),
+    WaitReason.HELD_DATA: _Wording("to train the rest of its data", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.DELIVERY: _Wording("to deliver its work", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.CONTINUATION: _Wording("to train the rest", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.LAST_STEPS: _Wording("to take its last steps", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.PAUSE: _Wording("to end a pause, such as an evaluation", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.SAVED_WORK: _Wording("to bring the steps in its checkpoint", f"Restart it. {_EVICT}"),
+    WaitReason.FINAL_UPDATES: _Wording("to send its last updates", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.DOWNLOAD: _Wording("to download the final model", _STOP_SYNCER, is_renewed=True),
+    WaitReason.EXIT: _Wording("to disconnect", _STOP_SYNCER),
+}
+
+
+def describe(waits: Sequence[Wait], now: float) -> str:
+    """Return the sentences that tell the user about waits of one reason, with their deadline and their remedy."""
+    wording = _WORDINGS[waits[0].reason]
+    learner_ids = sorted(wait.learner_id for wait in waits if wait.learner_id is not None)
+    seconds = max(wait.until for wait in waits) - now
+    if seconds >= timedelta.max.total_seconds():
+        limit = "There is no time limit."
+    else:
+        condition = " unless the learner makes progress" if wording.is_renewed else ""
+        limit = f"It stops waiting in {timedelta(seconds=max(round(seconds), 0))}{condition}."
+    remedy = wording.remedy.format(id=learner_ids[0] if len(learner_ids) == 1 else "ID")
+    return f"The run waits for {_name(learner_ids)} {wording.action}. {limit} {remedy}"
+
+
+def _name(learner_ids: Sequence[int]) -> str:
+    if len(learner_ids) > _MAX_NAMES:
+        return f"each of {len(learner_ids)} learners"
+    if len(learner_ids) > 1:
+        return f"each of learners {', '.join(map(str, learner_ids))}"
+    return f"learner {learner_ids[0]}" if learner_ids else "a learner"
