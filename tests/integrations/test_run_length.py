@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import wait_until
+from children import DEADLINE_SECONDS, wait_until
+from safetensors.torch import load_file
 from test_distributed_data import batches, connection, coverage, learner, reads, stream, table
 from trainers import adapter
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, DiLoCoWarning
 from hf_diloco.integrations.shared.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.protocol.schedule import Schedule
@@ -60,6 +61,53 @@ def test_finished_run_can_be_extended(run, name, has_checkpoint):
         assert trainer.recorder.rates[0] == pytest.approx(1e-3 * (num_steps - 1) / (10 * epochs))
         torch.testing.assert_close(trainer.model.state_dict(), part.syncer.model()[0], atol=0, rtol=0)
         assert latest_run(part.directory).history(part.directory.tape).finished
+
+
+class EndsAtStep2(TrainerCallback):
+    def __init__(self, crashes):
+        self.crashes = crashes
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == 2 and self.crashes:
+            raise OSError("the site is lost")
+        control.should_training_stop = state.global_step == 2
+
+
+def test_extension_trains_the_data_of_a_lost_site(run):
+    waits = {"finish_wait_seconds": 0, "link_timeout_seconds": 0.1}
+    first = run(**waits)
+    first.thread.start()
+    site = learner(first, 1, table(40), num_train_epochs=1)
+    site.add_callback(EndsAtStep2(crashes=True))
+    with pytest.raises(OSError, match="the site is lost"):
+        site.train()
+    other = learner(first, 0, table(60), num_train_epochs=1)
+    with pytest.warns(DiLoCoWarning, match="different training set"):
+        other.train()
+    other.save_model()
+    first.thread.join(DEADLINE_SECONDS)
+    num_unread = sum(unread for _, _, unread in coverage(first))
+    assert num_unread >= 32
+
+    second = run(may_extend=True, **waits)
+    second.train(site := learner(second, 1, table(40), num_train_epochs=1))
+    assert reads(site).total() == num_unread
+    assert [unread for _, _, unread in coverage(second)] == [0, 0]
+    assert site.recorder.rates[0] > 2e-4, "the schedule returns to the share of the data that is trained"
+    site.save_model()
+    saved = load_file(Path(site.args.output_dir).parent / "model.safetensors")
+    torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
+
+
+def test_extension_does_not_undo_an_early_stop(run):
+    first = run()
+    trainer = learner(first, 0, table(40))
+    trainer.add_callback(EndsAtStep2(crashes=False))
+    first.train(trainer)
+    assert coverage(first) == [(8, 0, 72)]
+    again = run(may_extend=True)
+    again.train(trainer := learner(again, 0, table(40)))
+    assert not reads(trainer)
 
 
 def test_results_belong_to_the_same_run_until_it_is_extended(run):

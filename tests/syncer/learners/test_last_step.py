@@ -14,7 +14,7 @@ pytestmark = pytest.mark.fast
 
 @pytest.mark.parametrize(("checkpoint_step", "last_step"), [(0, 30), (30, 30), (31, 31)])
 def test_run_does_not_end_before_its_latest_checkpoint(checkpoint_step, last_step):
-    run_spec = SimpleNamespace(config=SyncerConfig(total_tokens=104), length=Tokens(104), last_step=40)
+    run_spec = SimpleNamespace(config=SyncerConfig(total_tokens=104), length=Tokens(104), last_step=40, recipe=None)
     rounds = Rounds(run_spec.config, incarnation=1, now=0.0)
     rounds.outer_step = 31
     ledger = SimpleNamespace(accounts={}, tokens_merged=104, examples_merged=0)

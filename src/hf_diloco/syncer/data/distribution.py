@@ -223,6 +223,12 @@ class Distribution:
         specs = [data.spec for data in self._ledger.state.datasets.values()]
         return sum(spec._replace(step_size=batch_size).steps_until(spec.limit) for spec in specs)
 
+    def end_after(self, num_epochs: int) -> None:
+        """Record that the scripts had only this many epochs, so that later ones do not count as unread."""
+        for data in list(self._ledger.state.datasets.values()):
+            self._ledger.adopt(replace(data, spec=data.spec._replace(num_epochs=num_epochs)))
+        logger.info("[syncer] The scripts have ended after epoch %d, so the run is complete.", num_epochs)
+
     def warn_if_unread(self) -> None:
         """Warn if the run ended before completing its epochs, or if it skipped some examples but repeated others."""
         coverage = self.coverage()
