@@ -81,6 +81,7 @@ def test_extension_trains_the_data_of_a_lost_site(run):
     site.add_callback(EndsAtStep2(crashes=True))
     with pytest.raises(OSError, match="the site is lost"):
         site.train()
+    adapter(site).close()
     other = learner(first, 0, table(60), num_train_epochs=1)
     with pytest.warns(DiLoCoWarning, match="different training set"):
         other.train()

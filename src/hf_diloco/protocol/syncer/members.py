@@ -303,6 +303,8 @@ class Members(dict[int, Member]):
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         self.working: list[Member] = []  # likewise; see :meth:`_is_working`
         self.resting: list[Member] = []  # the present learners that could help, but have nothing to train
+        self.returning: set[int] = set()  # see :meth:`may_return`
+        self.awaits_reports = False  # a working learner has reported no step to this syncer
         self.written_off: set[int] = set()  # the ids of those whose unmerged steps are not expected to arrive
         self.pace_candidates: list[Member] = []  # the present learners that the clock and the link plan may follow
         # the candidate with the K-th largest global step, or the slowest if there are fewer than K
@@ -321,7 +323,9 @@ class Members(dict[int, Member]):
         self.working = [member for member in self.values() if self._is_working(member, now)]
         self.resting = [one for one in self.present if one.activity is not Activity.ACTIVE and one.can_help]
         holders = {member.learner_id for member in self.connected() if member.can_help}
-        self.written_off = self.keys() - holders - self.may_return(now)
+        self.returning = self.may_return(now)
+        self.written_off = self.keys() - holders - self.returning
+        self.awaits_reports = not all(member.steps for member in self.working)
 
     @property
     def work(self) -> CombinedWork:

@@ -73,8 +73,12 @@ class Schedules:
         if learner.is_in_flight or (member.activity in FINISHED and not self.is_ahead(learner_id)):
             return None
         held = learner.held.after(member.steps - learner.held_at_step)
-        if run.progress < held.progress and self._awaits_reports(now):
+        # The progress may lack the steps of learners that are reconnecting. Their speed is missing too until they
+        # report, but that of an absent learner must not count, because it may have stopped.
+        if run.progress < held.progress and self._members.awaits_reports:
             run, is_waiting = held, False
+        elif run.progress < held.progress and self._members.returning:
+            run, is_waiting = run._replace(progress=held.progress), False
         wanted = self._wanted(learner_id, run)
         if held.stands_by and wanted.stands_by:
             return None
@@ -123,10 +127,6 @@ class Schedules:
             stands_by=float(learner_id in self._members and self._members[learner_id].stands_by),
         )
         return wanted if self._recipe is None else self._recipe.adapt(learner_id, wanted)
-
-    def _awaits_reports(self, now: float) -> bool:
-        """Return whether the progress may lack the steps of learners that are reconnecting."""
-        return bool(self._members.may_return(now)) or not all(member.steps for member in self._members.working)
 
 
 def _send(learner: _Learner, schedule: Schedule, at_step: int) -> SetSchedule:

@@ -110,7 +110,9 @@ class Waits:
             yield Wait(None, WaitReason.QUORUM)
         activities = {member.activity for member in self._members.resting}
         if Activity.OUT_OF_DATA in activities:
-            yield from self._workload.recorded.data.waits
+            for wait in self._workload.recorded.data.waits:
+                if wait.learner_id is not None and wait.learner_id in self._members:
+                    yield wait._replace(until=min(wait.until, _hangs_at(self._members[wait.learner_id])))
         if Activity.STANDING_BY in activities:
             for member in self._deliveries.at_risk(now):
                 until = _hangs_at(member) if member.connection in LINKED else self._reconnects_by(member)

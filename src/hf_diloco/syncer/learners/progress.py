@@ -194,8 +194,12 @@ class SharedProgress:
         self._schedules.acknowledge(learner_id, message)
         if self.recipe is not None:
             self.recipe.acknowledge(learner_id, message.schedule)
-        if self._rounds.members[learner_id].activity in FINISHED:  # no later report would set its clock back
+        member = self._rounds.members[learner_id]
+        if member.activity in FINISHED:  # no later report would set its clock back
             self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
+        elif member.steps == 2 and self._rounds.phase is RunPhase.TRAINING:
+            # Its second report, which tells its speed, arrived while the cautious schedule was still in flight.
+            self._send(learner_id, self._schedules.review(learner_id, self._measure.position(member), time.monotonic()))
 
     def review(self, learner_id: int, report: ms.Progress) -> list[Action]:
         """Update the progress and the schedules after a learner's report, and return the actions that follow."""
