@@ -63,7 +63,9 @@ class Drain:
             self._active_at = now
         if self.is_complete or now >= min(deadline, self._active_at + patience_seconds):
             return Control.DONE
-        for message in exchange.final_messages(self._reason, preempted=self._preempted):
+        ends_at = deadline if deadline < math.inf else exchange.progress.suspended_until or now
+        seconds = min(ends_at - now, patience_seconds)
+        for message in exchange.final_messages(self._reason, preempted=self._preempted, seconds=seconds):
             exchange.send(message)
         return Control.CONTINUE
 

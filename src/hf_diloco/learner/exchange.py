@@ -255,9 +255,9 @@ class Exchange:
             if not is_idle or not (has_work or has_news):
                 self._changed.wait(_PAUSE_SECONDS if is_idle else _SHORT_PAUSE_SECONDS)
 
-    def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
+    def final_messages(self, reason: str = "", *, preempted: bool = False, seconds: float = 0.0) -> list[ms.Message]:
         with self._changed:
-            return self.progress.final_messages(reason, preempted=preempted)
+            return self.progress.final_messages(reason, preempted=preempted, seconds=seconds)
 
     def saved_work(self) -> tuple[SavedWork, SavedRecords | None]:
         """Return the counters and the data records for a checkpoint."""

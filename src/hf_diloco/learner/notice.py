@@ -28,6 +28,11 @@ class Notice:
         """Return the notice that a learner's settings describe."""
         return cls(plugin.shutdown_seconds or _DRAINS_PER_NOTICE * plugin.drain_seconds, plugin.drain_seconds)
 
+    @classmethod
+    def lasting(cls, seconds: float) -> Notice:
+        """Return a notice of this length with the default division."""
+        return cls(seconds, seconds / _DRAINS_PER_NOTICE)
+
     @property
     def short_step_seconds(self) -> float:
         """The duration up to which a step is completed rather than abandoned."""

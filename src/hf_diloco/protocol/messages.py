@@ -389,10 +389,11 @@ class TrainedExamples:
 
 @dataclass(frozen=True, kw_only=True)
 class Leaving:
-    """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
+    """Announces that the learner has stopped training, and asks for its remaining steps to be merged."""
 
     reason: str
     preempted: bool = False  # This repeats `Goodbye.preempted`, for which a preempted learner may have no time left.
+    seconds: float = 0.0  # It waits this long for the merges.
 
 
 @dataclass(frozen=True, kw_only=True)

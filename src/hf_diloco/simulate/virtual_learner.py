@@ -20,6 +20,7 @@ from hf_diloco.learner.agreement import Control
 from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import fragment_upload
+from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.scheduler_steps import step_by_epochs, step_by_recipe
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
@@ -145,6 +146,7 @@ class VirtualLearner:
         self._waits: Callable[[], None] | None = self._wait_for_start  # None during a step
         self._poll_at = 0.0
         self._drain: Drain | None = None
+        self._killed_at = math.inf
 
     @property
     def is_alive(self) -> bool:
@@ -161,9 +163,10 @@ class VirtualLearner:
         if self.is_alive:
             self.milestones.exited_at = self._agenda.now
 
-    def preempt(self) -> None:
+    def preempt(self, notice_seconds: float = 30.0) -> None:
         """Stop after the current step, and exit once all steps are merged."""
         self._drain = Drain(self.learner_id, self._exchange, _PREEMPTED, preempted=True)
+        self._killed_at = self._agenda.now + notice_seconds
         if self._waits is not None:
             self._wait(self._wait_for_merges)
 
@@ -290,7 +293,9 @@ class VirtualLearner:
 
     def _wait_for_merges(self) -> None:
         assert self._drain is not None
-        if self._drain.poll(math.inf, math.inf) is Control.DONE:
+        # It announces the same time as a real learner, but has no checkpoint to save and so waits until it is killed.
+        notice = Notice.lasting(self._killed_at - self._agenda.now)
+        if self._drain.poll(self._agenda.now + notice.drain_seconds, math.inf) is Control.DONE:
             self._leave(ms.Goodbye(reason=_PREEMPTED, for_good=False, preempted=True))
 
     def _leave(self, goodbye: ms.Goodbye) -> None:

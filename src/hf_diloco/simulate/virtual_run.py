@@ -151,7 +151,7 @@ class VirtualRun(Agenda):
         """Give a learner ``notice_seconds`` to merge its steps, and then continue as :meth:`crash` does."""
         learner = self._learners[learner_id]
         if learner.is_alive:
-            self.after(0.0, learner.preempt)
+            self.after(0.0, partial(learner.preempt, notice_seconds))
             self.after(notice_seconds, lambda: self._replace(learner, away_seconds))
 
     def cut(self, learner_id: int, seconds: float) -> None:

@@ -483,19 +483,20 @@ class LearnerState:
         self.counters.timer.step(now)
         self.phases.stepped_at = now
 
-    def final_messages(self, reason: str = "", *, preempted: bool = False) -> list[ms.Message]:
+    def final_messages(self, reason: str = "", *, preempted: bool = False, seconds: float = 0.0) -> list[ms.Message]:
         """Return the messages to send after the last step. They are resent on reconnect in case the syncer restarted.
 
         Args:
             reason: Why the learner is leaving early. Empty if it has finished.
             preempted: Whether it is shutting down after a signal.
+            seconds: How long it waits for its last merges if it is leaving early.
         """
         if not reason:
             self._transition(StageEvent.LOOP_ENDS)
         if not self.link.is_up or self.link.sent_reason == reason:
             return []
         self.link.sent_reason = reason
-        return [self.report(), *([ms.Leaving(reason=reason, preempted=preempted)] if reason else [])]
+        return [self.report(), *([ms.Leaving(reason=reason, preempted=preempted, seconds=seconds)] if reason else [])]
 
     def plan(self, max_operations: int, now: float, max_copies: int | None = None) -> list[Operation]:
         """Return the operations to run at this step boundary.

@@ -28,7 +28,7 @@ class DueFragments(dict[int, int]):
 
     Fragment p is due at each step s with s mod H = floor(p * H / P). If a queued fragment becomes due again, its step
     is updated but its position is not. With the default H, merges are more frequent early in the run, when the interval
-    is at most 1/16 of the current step. Slow links stretch this schedule.
+    is at most 1/16 of the current step. Slow links stretch this schedule, and crashes compress it.
     """
 
     def __init__(self, config: SyncerConfig) -> None:
@@ -40,7 +40,8 @@ class DueFragments(dict[int, int]):
         self._ramp_divisor = _MIN_RAMP_DIVISOR
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment
         self.wanted_interval = self.interval  # the same on unlimited links
-        self._skipped_turns = 0.0  # by which slow links have delayed the schedule; an interval has H turns
+        self.max_interval = math.inf  # see crashes.py
+        self._skipped_turns = 0.0  # by which links and crashes have shifted the schedule; an interval has H turns
 
     def adapt(self, num_learners: int, training: TrainingSpec | None = None, *, is_adapter: bool = False) -> None:
         """Prolong the frequent early merges for many learners, for Muon, or for an adapter with a recipe.
@@ -56,12 +57,14 @@ class DueFragments(dict[int, int]):
 
     def advance(self, old: int, new: int, min_interval: float = 0.0) -> None:
         """Schedule the fragments that become due between the outer steps ``old`` and ``new``, each at most once."""
+        usual_interval = float(self._sync_every)
         if self._has_ramp:
-            self.wanted_interval = min(max(new / self._ramp_divisor, 1.0), float(self._sync_every))
+            usual_interval = min(max(new / self._ramp_divisor, 1.0), usual_interval)
+        self.wanted_interval = min(usual_interval, self.max_interval)
         self.interval = max(self.wanted_interval, min_interval)
         for step in range(max(old, new - max(self._sync_every, math.ceil(self.interval))) + 1, new + 1):
             first = self._turn(step - 1)
-            if self.interval > self.wanted_interval:
+            if self.interval != usual_interval:
                 self._skipped_turns += self._turn(step) - first - self._sync_every / self.interval
             for turn in range(math.floor(first) + 1, math.floor(self._turn(step)) + 1):
                 for fragment_index in range(self._num_fragments):

@@ -25,7 +25,9 @@ MAX_LOAD = 0.9  # the part of an interval that transfers may occupy a link for
 _MAX_LOADS = {"bf16": 0.125, "int8": 0.25, "int4": 0.8}  # the same for choosing a finer format
 _MIN_ROUND_TRIPS = 1.5  # per interval; with few fragments, a fragment's upload and download cannot overlap
 _SIMILAR = 1.5  # a link that needs at most this many times the interval of the fastest ones counts as one of them
-MAX_STRETCH = 8.0  # a learner that needs more times the interval of the fastest ones is used only if it is kept
+# A link is too slow to help if it needs more than this many merge intervals for one update of the model. Its learner is
+# then set aside, unless the caller lists it in `kept`.
+MAX_STRETCH = 8.0
 # The learners that set the interval do at least this share of the work. It leaves room for noise in an even split.
 _MIN_PACE_SHARE = 0.45
 _HYSTERESIS = 1.3  # by which a measurement must pass a threshold to undo an earlier choice
@@ -177,7 +179,8 @@ def _pace_setters(
     if is_within_reach or is_peer:
         reference = max(reference, needs[second])
 
-    # The others are only averaged in, which gains less from their work than a longer interval for all.
+    # The late updates of slower links are averaged in, which wastes much of their work. So the interval grows to fit
+    # one link after another, until the learners that keep up do about half of the work.
     max_need = MAX_STRETCH * max(reference, config.sync_every)
     used = [who for who in ordered if who in kept or needs[who] <= max_need]
     total_rate = sum(rates[who] for who in used)

@@ -13,8 +13,8 @@ A round also closes without everyone in these cases:
 
 - The frequent merges at the start of a run do not wait for a learner that is more than three times slower than the
   fastest and cannot keep up with them.
-- When a learner is shutting down, its rounds close as soon as it has answered, because its peers may need longer for
-  one step than it has left.
+- The rounds that deliver the last steps of departing learners do not wait for those that stay, which may need longer
+  for one step than the others have left. See departures.py.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from hf_diloco.protocol.messages import (
 )
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.copy_pace import can_copy
+from hf_diloco.protocol.syncer.departures import Departures
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase
@@ -128,6 +129,11 @@ class OpenRound:
         request = self.answered.get(member.learner_id) or member.requests.get(self.fragment_index)
         return request is not None and request.round == self.id
 
+    def has_yet_to_ask(self, member: Member) -> bool:
+        """Return whether a learner has last steps for this round, but must apply earlier merges before it is asked."""
+        is_asked = member.learner_id in self.answered or self.fragment_index in member.requests
+        return not is_asked and member.fragments[self.fragment_index].reachable and self.lacks_last_steps(member)
+
 
 class OpenRounds:
     """Keeps a queue of rounds for each fragment, of which only the first can be open."""
@@ -144,6 +150,7 @@ class OpenRounds:
         shares: WorkShares,
         traffic: Traffic,
         downloads: Downloads,
+        departures: Departures,
     ) -> None:
         self._last_closed = list(last_closed)  # by fragment
         self._config = config
@@ -156,6 +163,7 @@ class OpenRounds:
         self._shares = shares
         self._traffic = traffic
         self._downloads = downloads
+        self._departures = departures
         self._requests = Requests(config, traffic, shares)
         self._queues: dict[int, list[OpenRound]] = {}  # of the fragments that have a round
         self._num_rounds = 0
@@ -375,10 +383,12 @@ class OpenRounds:
         if round.final or 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
             needed = {one.learner_id for one in present if self._may_contribute(one, round)}
             return needed | self._members.may_return(now) <= round.answered.keys()
+        leaving = [member for member in self._departures.delivering() if member.can_help]
+        if any(round.has_yet_to_ask(member) for member in leaving) and self._departures.can_wait(now):
+            return False
         asked = [member for member in present if round.has_asked(member)]
         # A learner that is being shut down may have less time left than the others need for one step.
-        leaving = [one for one in asked if one.connection is Connection.LEAVING]
-        urgent = [one for one in leaving if one.to_merge or one.learner_id in round.updates]
+        urgent = [one for one in leaving if round.has_asked(one) and (one.to_merge or one.learner_id in round.updates)]
         waiting = [member for member in urgent or asked if member.learner_id not in round.answered]
         if len(round.updates) > round.num_late:
             self._set_deadlines(round, waiting, now)

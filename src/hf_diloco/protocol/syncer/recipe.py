@@ -65,19 +65,23 @@ class Recipe:
             self.growth = self._target_growth = growth
 
     def _plan_first_step(self, learner_id: int, learner: _Learner) -> float:
-        """Give a new process the share that it has if it is as fast as the others, and return the resulting G."""
+        """Give a new process the share that it has if it is as fast as the others, and return the initial G."""
+        num_expected = self._config.expected_learners if self._reviewed_step is None else 1
         # Learners that lost their machines together tend to return together. A share that is too small costs a few
         # short steps, whereas a whole step would keep this learner out of the others' first merges.
         num_remaining = sum(member.connection is not Connection.LEFT for member in self._members.values())
-        num_expected = min(self._fleet_size, num_remaining)
-        if self._reviewed_step is None:
-            num_expected = max(num_expected, self._config.expected_learners)
-        others = [other for who, other in self._learners.items() if who != learner_id]
-        others += [learner] * (num_expected - len(self._learners))
-        contributors = [_contributor(one.spec, 1.0) for one in (learner, *others)]
-        counts = divide_batch(self.batch_size, contributors)
-        learner.wanted_share = counts[0] / learner.spec.num_parts
-        return _rounded(batch_growth(self.batch_size, contributors, counts))
+        fleet = self._equally_fast(learner_id, max(num_expected, min(self._fleet_size, num_remaining)))
+        learner.wanted_share = divide_batch(self.batch_size, fleet)[0] / learner.spec.num_parts
+        # A rate that is too high would do harm, so G does not count on their return.
+        expected = self._equally_fast(learner_id, num_expected)
+        return _rounded(batch_growth(self.batch_size, expected, divide_batch(self.batch_size, expected)))
+
+    def _equally_fast(self, learner_id: int, min_learners: int) -> list[Contributor]:
+        """Return a learner, the other connected ones, and as many more like it as ``min_learners`` requires."""
+        own = self._learners[learner_id].spec
+        others = [other.spec for who, other in self._learners.items() if who != learner_id]
+        missing = [own] * (min_learners - len(self._learners))
+        return [_contributor(spec, 1.0) for spec in (own, *others, *missing)]
 
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""

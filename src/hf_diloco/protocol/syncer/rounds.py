@@ -20,7 +20,9 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.crashes import Crashes
 from hf_diloco.protocol.syncer.deliveries import Deliveries
+from hf_diloco.protocol.syncer.departures import Departures
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, Completion, Ending, RunPhase, SaveFinal
@@ -116,6 +118,8 @@ class Rounds:
         self._final = set(range(config.num_fragments) if recovered and recovered.ended else ())
         self._repeated: set[int] = set()  # see `repeat_final_round`
         self._due = DueFragments(config)
+        self._crashes = Crashes(config, self.members, self.outer_step)
+        self._departures = Departures(self.members, self.traffic)
         self.open_rounds = OpenRounds(
             config,
             self.current,
@@ -127,6 +131,7 @@ class Rounds:
             self.shares,
             self.traffic,
             self._downloads,
+            self._departures,
         )
         self._closed_at = [0.0] * config.num_fragments  # when the round of the current version closed
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
@@ -320,7 +325,7 @@ class Rounds:
                     member.begin_delivery(now)  # the clock may not advance, so its merges would never fall due
             case ms.Leaving():
                 member.transition(Event.ANNOUNCES_LEAVING)
-                member.begin_delivery(now)
+                self._departures.announce(member, message.seconds, now)
             case ms.Goodbye():
                 self._on_goodbye(member, message, now)
 
@@ -365,6 +370,7 @@ class Rounds:
         member.linked_at = now
         member.awaited_until = -math.inf
         self._standings.record_hello(member, now)
+        self._crashes.record_hello(member)
         member.apply_lag_steps = hello.apply_lag_steps
         self._flow.set_model((shape for _, shape in hello.shapes), hello.size_factor)
         self.traffic.set_model((shape for _, shape in hello.shapes), hello.size_factor)
@@ -392,6 +398,8 @@ class Rounds:
             member.absent_since = now
             member.absent_because = message.reason
             member.was_preempted = message.preempted
+            if not message.is_eviction:
+                self._crashes.record_disconnect(member, self.outer_step)
             self._standings.record_goodbye(member, message, now)
             is_unannounced = member.connection is Connection.CONNECTED and not message.preempted
             if is_unannounced and self.traffic.model_seconds(member.download_seconds_per_byte):
@@ -406,6 +414,7 @@ class Rounds:
         if not self.has_values:  # the values only count once they are saved
             first = Version(self.incarnation, message.global_step)
             self.outer_step = max(self.outer_step, message.global_step)
+            self._crashes.first_step = self.outer_step
             self.current[:] = [max(version, first) for version in self.current]
 
     def _on_progress(self, member: Member, message: ms.Progress, now: float) -> None:
@@ -503,6 +512,7 @@ class Rounds:
         if not self.has_values:
             self._actions += self.supplier.request(now)
         self._open_start_gate(now)
+        self._departures.advance(now)
         self._refresh(now)
         if reporter is not None:
             standing = reporter.standing
@@ -559,6 +569,7 @@ class Rounds:
         self.current[fragment_index] = Version(self.incarnation, round.outer_step)
         self._to_publish.add(fragment_index)
         self._closed_at[fragment_index] = now if round.closed_at is None else round.closed_at
+        self._departures.record_merge(self._closed_at[fragment_index], now)
         num_tokens = sum(update.tokens for update in round.updates.values())
         self.shares.num_tokens[fragment_index] += num_tokens
         for learner_id, update in round.updates.items():
@@ -617,6 +628,8 @@ class Rounds:
             self._merged_at.clear()  # merges are delayed by missing learners, not by the network
         if pace_setter is None or self.phase is not RunPhase.TRAINING:
             return
+        if pace_setter.global_step > self.outer_step:
+            self._due.max_interval = self._crashes.max_interval(self.outer_step)
         self._due.advance(self.outer_step, pace_setter.global_step, self.traffic.min_interval)
         self.outer_step = max(self.outer_step, pace_setter.global_step)
         delivering = [one for one in self.members.present if one.to_merge and self.traffic.is_awaited(one)]
@@ -657,6 +670,7 @@ class Rounds:
 
     def _next_deadline(self, now: float) -> float | None:
         deadlines = self._ending.deadlines(now) + self.members.deadlines()
+        deadlines += self._departures.deadlines()
         if not self.started:
             deadlines.append(self._starts_at)
         return min((deadline for deadline in deadlines if now < deadline < math.inf), default=None)
