@@ -383,7 +383,7 @@ class OpenRounds:
         if round.final or 0 < len(round.updates) < quorum:  # so include learners that have just reconnected or may soon
             needed = {one.learner_id for one in present if self._may_contribute(one, round)}
             return needed | self._members.may_return(now) <= round.answered.keys()
-        leaving = [member for member in self._departures.delivering() if member.can_help]
+        leaving = [member for member in self._departures.delivering() if member.can_help and member.present(now)]
         if any(round.has_yet_to_ask(member) for member in leaving) and self._departures.can_wait(now):
             return False
         asked = [member for member in present if round.has_asked(member)]
