@@ -26,7 +26,8 @@ def tasks(monkeypatch, tmp_path_factory):
 
 
 @pytest.fixture
-def quality(tasks):
+def quality(tasks, monkeypatch):
+    monkeypatch.setattr("quality_results.training_stamp", lambda _, is_baseline: "first")
     return importlib.import_module("quality")
 
 
@@ -165,7 +166,9 @@ def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tm
     search = [(True, 8e-3, 0), (True, 16e-3, 0), (True, 32e-3, 0)]
     assert calls == [*search, (True, 16e-3, 1), (False, 16e-3, 1)]  # the defaults are not tuned
     calls.clear()
-    quality.Results(path).discard([rows[0].setup])
+    assert not quality.Results(path).is_stale(rows[0].setup)
+    monkeypatch.setattr("quality_results.training_stamp", lambda _, is_baseline: "first" if is_baseline else "second")
+    assert quality.Results(path).is_stale(rows[0].setup)
     quality.run_missing(quality.Results(path), rows, [1])
     assert calls == [(False, 16e-3, 1)]
 

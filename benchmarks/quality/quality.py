@@ -1,15 +1,14 @@
 """Compare hf-diloco with data-parallel training on the same tokens, for pre-training and post-training workloads.
 
     python benchmarks/quality/quality.py --report          # print the tables of the recorded results
-    python benchmarks/quality/quality.py --docs            # run what is missing, then update docs/quality.md
-    python benchmarks/quality/quality.py --again --docs    # after changing a default; resume it without --again
+    python benchmarks/quality/quality.py --docs            # run what is missing or stale, then update docs/quality.md
     python benchmarks/quality/quality.py --only "^dpo M=8" --results new.jsonl
 
 Small models are trained on one thread in virtual time, using the real protocol, merge and wire formats. They stand for
 1 B parameters on accelerators, or for an adapter of such a model. Each result is stored at once, and every row gets one
-seed before any gets a second, so the command can be interrupted and resumed. Baselines are trained again if they began
-from another base model. The defaults get the learning rate that is best for data-parallel training, or a tenth of it.
-The exit code is 1 if a row misses its target. Needs gcc and dict-gcide.
+seed before any gets a second, so the command can be interrupted and resumed. A run from other code or another base
+model is stale, and is trained again. The defaults get the learning rate that is best for data-parallel training, or a
+tenth of it. The exit code is 1 if a row misses its target or is stale. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
@@ -229,13 +228,9 @@ def main() -> int:
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
     parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
-    mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--report", action="store_true", help="do not train")
-    mode.add_argument("--again", action="store_true", help="replace the recorded runs of hf-diloco")
+    parser.add_argument("--report", action="store_true", help="do not train")
     options = parser.parse_args()
     results, rows = Results(options.results), select(options.only)
-    if options.again:
-        results.discard([row.setup for row in rows])
     if not options.report:
         use_one_thread()
         run_missing(results, rows, options.seeds, searches=not options.no_search)
@@ -248,7 +243,10 @@ def main() -> int:
     missed = [row for row in _measured(results, rows) if row not in ABLATION and not compare(results, row)[1]]
     for row in missed:
         print(f"Missed its target: {row.setup.name} at {1 / row.divisor:g} times the best rate")
-    return int(bool(missed))
+    stale = [row for row in rows if results.is_stale(row.setup) or results.is_stale(row.baseline)]
+    if stale:
+        print(f"{len(stale)} rows are from other code. To measure them again, leave out --report.")
+    return int(bool(missed or stale))
 
 
 if __name__ == "__main__":

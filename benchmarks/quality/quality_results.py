@@ -7,14 +7,26 @@ import json
 import math
 import re
 import statistics
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 
 from quality_runs import Result, Setup, train
 from quality_tasks import TASKS, base_digest
+from source_stamp import files_used_by, source_stamp
 
 PAGE = Path(__file__).parents[2] / "docs" / "quality.md"
 SEARCH_SEED = 0  # chooses learning rates and defaults, so the tables leave it out
+
+
+@cache
+def training_stamp(script: str, *, is_baseline: bool) -> str:
+    """Return the stamp of the runs that a script of this folder trains. A baseline does not depend on the simulator."""
+    folder = Path(__file__).parent
+    files = {folder / script, folder / "small_llama.c", *files_used_by(folder / "post_training.py")}
+    if not is_baseline:
+        files |= {folder / "equal_quality.py", *files_used_by(folder / script)}
+    return source_stamp(files)
 
 
 class Results:
@@ -25,19 +37,19 @@ class Results:
         self._all = [Result(**json.loads(line)) for line in path.read_text().splitlines()] if path.exists() else []
 
     def measure(self, setup: Setup, lr: float, seed: int) -> None:
-        """Train and record a run, unless it is recorded already. It replaces the runs that it is not comparable to."""
+        """Train and record a run, unless it is recorded already. It replaces the stale runs of its setup."""
         kept = [run for run in self._all if not _is_superseded(run, setup)]
         if any((run.setup, run.lr, run.seed) == (setup.name, lr, seed) for run in kept):
             return
-        result = train(setup, lr, seed)
+        result = replace(train(setup, lr, seed), source=_stamp(setup))
         print(result, flush=True)
         self._store([*kept, result])
         gc.collect()
 
-    def discard(self, setups: list[Setup]) -> None:
-        """Remove the runs of these setups from the file."""
-        names = {setup.name for setup in setups}
-        self._store([run for run in self._all if run.setup not in names])
+    def is_stale(self, setup: Setup) -> bool:
+        """Return whether other code has produced the runs of a setup that the tables show."""
+        shown = [run for run in self._all if run.setup == setup.name and run.seed != SEARCH_SEED]
+        return any(run.source != _stamp(setup) for run in shown)
 
     def _store(self, runs: list[Result]) -> None:
         self._all = runs
@@ -70,14 +82,18 @@ class Results:
             self.measure(setup, rates[0], SEARCH_SEED)
 
 
+def _stamp(setup: Setup) -> str:
+    return training_stamp("quality_runs.py", is_baseline=setup.data_parallel)
+
+
 def _is_superseded(run: Result, setup: Setup) -> bool:
-    """Return whether a new run of ``setup`` would have another base model than a recorded one.
+    """Return whether a new run of ``setup`` would have other code or another base model than a recorded one.
 
     The runs of the search are kept, because they only choose the learning rate.
     """
     if run.setup != setup.name or run.seed == SEARCH_SEED:
         return False
-    return run.base_digest != base_digest(TASKS[setup.task])
+    return run.source != _stamp(setup) or run.base_digest != base_digest(TASKS[setup.task])
 
 
 def _line(run: Result) -> str:

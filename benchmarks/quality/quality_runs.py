@@ -106,6 +106,7 @@ class Result:
     best_loss_before: float | None = None  # of the learners' models at the end of an absence
     mean_interval: float | None = None  # steps between two merges of a fragment
     copy_share: float | None = None  # of the time, for which the busiest learner copies to or from its accelerator
+    source: str | None = None  # see source_stamp.py
 
 
 def use_one_thread() -> None:

@@ -320,6 +320,7 @@ class Learner:
     def end_step(self) -> int:
         inputs, targets = next(self._data)
         self.backward(inputs, targets)
+        self._weigh_batch(len(inputs))
         weight_decay = self._task.weight_decay * self.schedule.decay_factor
         if self._optimizers:
             norm = nn.utils.clip_grad_norm_(self.weights.values(), 1.0, foreach=True)
@@ -335,6 +336,12 @@ class Learner:
             self._llama.adamw_step(self._lr, weight_decay, correction, 0.9**self.schedule.momentum_power)
         self.num_tokens += inputs.numel()
         return inputs.numel()
+
+    def _weigh_batch(self, num_examples: int) -> None:
+        """Give an example the same weight in the short and the long steps of a divided recipe, as Trainer then does."""
+        if self.schedule.batch_share < 1:
+            factor = num_examples / self.schedule.mean_part(self.step_spec.num_examples)
+            torch._foreach_mul_([weight.grad for weight in self.weights.values()], factor)
 
     def _clipping_correction(self, norm: Tensor) -> float:
         num_learners = self.schedule.num_clipped_together

@@ -1,7 +1,7 @@
 """Measure the held-out loss with long steps, slow learners, slow links and outages.
 
     python benchmarks/quality/regimes.py --report             # print the tables of the recorded results
-    python benchmarks/quality/regimes.py --docs               # run what is missing, then update README.md beside it
+    python benchmarks/quality/regimes.py --docs               # run what is missing or stale, then update its README.md
     python benchmarks/quality/regimes.py --only "^medium" --results new.jsonl    # measure some rows again
 
 The runs use virtual time, like those of quality.py. Each result is appended to a file, so that an interrupted command

@@ -5,30 +5,33 @@ much of the data as that takes, divided by the run's time from the start until t
 more than the whole recipe. The small models of quality.py stand for 1 B parameters on accelerators, or for an adapter
 of such a model. A step of the recipe takes 3 s, including 66 ms for the optimizer, or 10 ms with an adapter.
 
-    python benchmarks/quality/speedup.py --docs        # measures what is missing, and updates docs/benchmarks.md
-    python benchmarks/quality/speedup.py --only LoRA --results new.jsonl
-    python benchmarks/quality/speedup.py --search      # compares each best rate with its neighbors, on seed 0
+A fleet pre-trains with steps of 60 s, on machines that fail or differ. Its efficiency at equal quality divides the same
+time of one machine by the time for which the fleet's machines were up, weighted by their speeds.
 
-Exits with 1 if the median of a row misses its target. A row ends early once most of its seeds have met the target,
-because the others cannot change that. Needs gcc and dict-gcide.
+    python benchmarks/quality/speedup.py --docs     # measures what is missing or stale, and updates docs/benchmarks.md
+    python benchmarks/quality/speedup.py --only "LoRA: 4 home" Fleet --results new.jsonl
+    python benchmarks/quality/speedup.py --report   # prints the stored results, and checks nothing
+    python benchmarks/quality/speedup.py --search   # compares each best rate with its neighbors, on seed 0
+
+Exits with 1 unless most seeds of each row meet its target. A row ends early once they have. The first seed of a recipe
+also runs without --recipe-learners. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
-import json
 import statistics
 import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from equal_quality import equivalent_share
+from failures import Failures
 from quality_results import SEARCH_SEED, markdown, update_page
 from quality_runs import use_one_thread
-from quality_tasks import TASKS, base_digest
-from speedup_runs import Job, Outcome, Recipe, train_alone, train_together
+from speedup_results import Record, Runs
+from speedup_runs import Job, Recipe
 
 PAGE = Path(__file__).parents[2] / "docs" / "benchmarks.md"
 RESULTS = Path(__file__).with_name("speedup_results.jsonl")
@@ -51,118 +54,163 @@ class Row(NamedTuple):
     name: str
     job: Job
     target: float | None = None
+    is_fleet: bool = False
+
+    @property
+    def label(self) -> str:
+        """The text by which ``--only`` selects the row."""
+        if self.is_fleet:
+            return f"Fleet: {self.name}"
+        return f"{self.name}: {self.job.num_machines} {self.job.links}, accumulation {self.job.accumulation}"
+
+    @property
+    def plain_job(self) -> Job:
+        return replace(self.job, uses_option=False)
+
+    def score(self, record: Record) -> float:
+        """Return a run's speedup at equal quality, or its efficiency if the row is a fleet."""
+        seconds = record.outcome.machine_seconds if self.is_fleet else record.outcome.seconds
+        return record.share * self.job.seconds_alone / seconds
 
 
-def rows() -> list[Row]:
-    """Return the rows of the table."""
-    found = []
-    for name in ("SFT", "LoRA", "DPO with LoRA", "Pre-training", "GRPO"):
-        best = RECIPES[name]
-        for label, recipe in (name, best), (f"{name}, low rate", replace(best, lr=best.lr / 10)):
-            if name != "GRPO":
-                found += [Row(label, Job(recipe, 2), 1.7), Row(label, Job(recipe), 3.2)]
-            if name == "LoRA":
-                found += [Row(label, Job(recipe, 2, links="home"), 1.7), Row(label, Job(recipe, links="home"), 3.2)]
-            found.append(Row(label, Job(recipe, accumulation=1), 2.5))
-    return [
-        *found,
-        Row("SFT", Job(replace(RECIPES["SFT"], num_steps=3200), links="home"), 2.0),
-        Row("Muon", Job(RECIPES["Muon"], accumulation=2)),
-        Row("SGD", Job(RECIPES["SGD"], accumulation=2)),
-        Row("LoRA", Job(RECIPES["LoRA"], 16, accumulation=2)),
-        Row("LoRA, three join and leave", Job(RECIPES["LoRA"], accumulation=2, has_visitors=True)),
-    ]
+def _recipe(name: str, target: float | None, **job: object) -> Row:
+    return Row(name, Job(RECIPES[name], **job), target)
 
 
-class Runs:
-    """Trains what a file of results lacks. A result counts only for the base model that this checkout has trained."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def outcome(self, run: Recipe | Job, seed: int) -> Outcome:
-        """Return the outcome of a job, or of a recipe on one machine."""
-        recipe = run.recipe if isinstance(run, Job) else run
-        key = [repr(run), seed, base_digest(TASKS[recipe.task])]
-        for line in self._path.read_text().splitlines() if self._path.exists() else ():
-            stored = json.loads(line)
-            if stored.pop("run") == key:
-                return Outcome(**stored)
-        outcome = train_together(run, seed) if isinstance(run, Job) else train_alone(run, seed)
-        with self._path.open("a") as file:
-            print(json.dumps({"run": key, **outcome._asdict()}), file=file)
-        gc.collect()
-        return outcome
-
-    def speedup(self, job: Job, seed: int) -> float:
-        """Return a job's speedup at equal quality."""
-        recipe, outcome = job.recipe, self.outcome(job, seed)
-
-        def loss_alone(share: float) -> float:
-            return self.outcome(replace(recipe, num_steps=round(share * recipe.num_steps)), seed).loss
-
-        return equivalent_share(outcome.loss, loss_alone) * recipe.seconds / outcome.seconds
+def _low_rate(name: str, target: float, **job: object) -> Row:
+    best = RECIPES[name]
+    return Row(f"{name}, low rate", Job(replace(best, lr=best.lr / 10), **job), target)
 
 
-def _listed(values: list[float]) -> str:
-    return ", ".join(f"{value:.2f}" for value in values)
+def _fleet(name: str, target: float, **job: object) -> Row:
+    return Row(name, Job(RECIPES["Pre-training"], accumulation=8, step_seconds=60, **job), target, is_fleet=True)
 
 
-def measure(row: Row, runs: Runs, seeds: list[int], *, compares: bool) -> tuple[dict[str, str], bool]:
-    """Return the cells of a row, and whether it meets its target and is no worse than without the option."""
-    job = row.job
-    speedups, plain, intervals = [], [], []
+# Four machines take a step in 15 s.
+_CRASHES = Failures(mean_up_seconds=3000, away_seconds=300)
+_ZONE = Failures(mean_up_seconds=1500, away_seconds=600, notice_seconds=120, are_shared=True, start_spread_seconds=30)
+_PART_TIME = Failures(mean_up_seconds=3000, away_seconds=3000, notice_seconds=120, num_reliable=2)
+ROWS = [
+    _recipe("SFT", 3.2),
+    Row("SFT", Job(replace(RECIPES["SFT"], num_steps=3200), links="home"), 2.0),
+    _recipe("LoRA", 1.7, num_machines=2, links="home"),
+    _recipe("LoRA", 3.2, links="home"),
+    _recipe("LoRA", 2.5, accumulation=1),
+    _recipe("LoRA", None, num_machines=16, accumulation=2),
+    _low_rate("LoRA", 3.2, links="home"),
+    _recipe("DPO with LoRA", 1.7, num_machines=2),
+    _recipe("DPO with LoRA", 3.2),
+    _recipe("DPO with LoRA", 2.5, accumulation=1),
+    _recipe("Pre-training", 1.7, num_machines=2),
+    _recipe("Pre-training", 3.2),
+    _recipe("GRPO", 2.5, accumulation=1),
+    _low_rate("GRPO", 2.5, accumulation=1),
+    _recipe("Muon", None, accumulation=2),
+    _recipe("SGD", None, accumulation=2),
+    _fleet("4 reliable machines", 0.9),
+    _fleet("4 that each crash every 200 steps", 0.85, failures=_CRASHES),
+    _fleet("4 in a zone that is reclaimed every 100 steps", 0.72, failures=_ZONE),
+    _fleet("The same, resuming the optimizer", 0.79, failures=replace(_ZONE, keeps_optimizer=True)),
+    _fleet("3 with speeds of 1, 1/2 and 1/4", 0.9, num_machines=3, speeds=(1, 0.5, 0.25)),
+    _fleet("2, and 2 more for half of the time", 0.85, failures=_PART_TIME),
+    _fleet("16 reliable machines", 0.7, num_machines=16),
+]
+
+
+def meets_target(row: Row, runs: Runs, seeds: list[int], *, compares: bool) -> bool:
+    """Measure a row, and return whether most seeds meet its target.
+
+    With ``compares``, a seed must also do no worse than the same seed without the option.
+    """
+    compares = compares or row.target is None
+    num_met = 0
     for seed in seeds:
-        speedups.append(runs.speedup(job, seed))
-        intervals.append(runs.outcome(job, seed).mean_interval)
-        if compares or row.target is None:
-            # Without the option, the accumulation makes no difference.
-            plain.append(runs.speedup(replace(job, accumulation=1, uses_option=False), seed))
-        if 2 * len(speedups) > len(seeds) and min(speedups) >= max([row.target or 0, *plain]):
-            break
-    cells = {
+        score = row.score(runs.measure(row.job, seed))
+        is_met = score >= (row.target or 0)
+        if not row.is_fleet and (compares or seed == seeds[0]):
+            plain_score = row.score(runs.measure(row.plain_job, seed))
+            is_met = is_met and (score >= plain_score or not compares)
+        num_met += is_met
+        if 2 * num_met > len(seeds):
+            return True
+    return False
+
+
+def cells(row: Row, runs: Runs) -> dict[str, str]:
+    """Format the stored results of a row, with one value for each seed."""
+    job = row.job
+    records = [record for _, record in sorted(runs.stored(job).items())]
+    shared = {
+        "Release": records[0].release,
+        "Interval": f"{statistics.mean(record.outcome.mean_interval for record in records):.0f}",
+        "Share of the recipe": ", ".join(f"{record.share:.2f}" for record in records),
+    }
+    if row.is_fleet:
+        failures = ", ".join(str(record.outcome.num_failures) for record in records)
+        efficiencies = ", ".join(f"{row.score(record):.2f}" for record in records)
+        return {"Fleet": row.name, **shared, "Failures": failures, "Efficiency": efficiencies}
+    return {
         "Recipe": row.name,
         "Steps": f"{job.recipe.num_steps:,}",
         "Accumulation": str(job.accumulation),
         "Machines": f"{job.num_machines}, {job.links}",
-        "Interval": f"{statistics.mean(intervals):.0f}",
-        "Speedup of each seed": _listed(speedups),
-        "Without the option": _listed(plain),
+        **shared,
+        "Speedup (without the option)": ", ".join(_comparison(row, record, runs) for record in records),
     }
-    return cells, statistics.median(speedups) >= (row.target or 0) and max(speedups) >= min(plain, default=0)
+
+
+def _comparison(row: Row, record: Record, runs: Runs) -> str:
+    plain = runs.stored(row.plain_job).get(record.seed)
+    if plain is None or (plain.source, plain.base) != (record.source, record.base):
+        return f"{row.score(record):.2f}"
+    return f"{row.score(record):.2f} ({row.score(plain):.2f})"
+
+
+def tables(runs: Runs) -> dict[str, str]:
+    """Return each table as Markdown, omitting rows without results."""
+    measured = [row for row in ROWS if runs.stored(row.job)]
+    return {
+        "speedup": markdown([cells(row, runs) for row in measured if not row.is_fleet]),
+        "fleets": markdown([cells(row, runs) for row in measured if row.is_fleet]),
+    }
 
 
 def search(runs: Runs) -> None:
     for name, recipe in RECIPES.items():
         rates = [recipe.lr / 2, recipe.lr, recipe.lr * 2]
-        print(name, {lr: round(runs.outcome(replace(recipe, lr=lr), SEARCH_SEED).loss, 3) for lr in rates})
+        print(name, {lr: round(runs.measure(replace(recipe, lr=lr), SEARCH_SEED).outcome.loss, 3) for lr in rates})
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
-    parser.add_argument("--compare", action="store_true", help="also run every row without --recipe-learners")
+    parser.add_argument("--compare", action="store_true", help="require that no recipe is worse with the option")
+    parser.add_argument("--docs", action="store_true", help="update the tables of docs/benchmarks.md")
     choice = parser.add_mutually_exclusive_group()
-    choice.add_argument("--only", nargs="+", default=[""], help="the rows whose names begin with these words")
+    choice.add_argument("--only", nargs="+", default=[""], help="the rows whose labels begin with these words")
     choice.add_argument("--search", action="store_true")
-    choice.add_argument("--docs", action="store_true")
+    choice.add_argument("--report", action="store_true", help="do not train")
     options = parser.parse_args()
+    for words in options.only:
+        if not any(row.label.startswith(words) for row in ROWS):
+            parser.error("\n".join([f"No label begins with {words!r}. The labels are:", *(row.label for row in ROWS)]))
     use_one_thread()
     gc.freeze()
     runs = Runs(options.results)
     if options.search:
         search(runs)
         return
-    table, num_misses = [], 0
-    for row in rows():
-        if row.name.startswith(tuple(options.only)):
-            cells, is_met = measure(row, runs, options.seeds, compares=options.compare)
-            print(" | ".join(cells.values()), "" if is_met else "MISSED", flush=True)
-            table.append(cells)
+    num_misses = 0
+    for row in ROWS:
+        if row.label.startswith(tuple(options.only)) and not options.report:
+            is_met = meets_target(row, runs, options.seeds, compares=options.compare)
+            print(" | ".join(cells(row, runs).values()), "" if is_met else "MISSED", flush=True)
             num_misses += not is_met
+    if options.report:
+        print(*tables(runs).values(), sep="\n\n")
     if options.docs:
-        update_page({"speedup": markdown(table)}, PAGE)
+        update_page(tables(runs), PAGE)
     sys.exit(num_misses > 0)
 
 

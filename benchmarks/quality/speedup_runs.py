@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 import torch
+from failures import Failures, Period
 from post_training import METHODS
 from quality_runs import Setup
 from quality_tasks import TASKS, Examples, Learner, dataset
@@ -28,8 +29,8 @@ LINKS = {
     "fast": Speed(**_STEP, link_seconds=0.01, bytes_per_second=10e9 / 8),
     "home": Speed(**_STEP, link_seconds=0.02, bytes_per_second=100e6 / 8, upload_bytes_per_second=20e6 / 8),
 }
-# The other machines of a run that grows and shrinks are present between these shares of one machine's time.
-_VISIT = 0.2, 0.35
+# Failures are generated for this many times the time of one machine.
+_HORIZON = 10
 
 
 @dataclass(frozen=True)
@@ -54,8 +55,24 @@ class Job:
     num_machines: int = 4
     accumulation: int = 4
     links: str = "fast"
-    has_visitors: bool = False  # All machines but the first join late and leave early.
     uses_option: bool = True
+    step_seconds: float = STEP_SECONDS  # A machine of speed 1 takes this long for a step of the recipe.
+    speeds: tuple[float, ...] = ()  # By default, each machine has the speed 1.
+    failures: Failures | None = None
+
+    @property
+    def seconds_alone(self) -> float:
+        """The time in which a reliable machine of speed 1 trains the recipe."""
+        return self.recipe.num_steps * self.step_seconds
+
+    def speed(self, machine: int) -> float:
+        return self.speeds[machine] if self.speeds else 1.0
+
+    def periods(self, machine: int, seed: int) -> list[Period]:
+        """Return when a machine is up."""
+        if self.failures:
+            return self.failures.periods(machine, seed, until=_HORIZON * self.seconds_alone)
+        return [Period()]
 
 
 class Outcome(NamedTuple):
@@ -64,6 +81,8 @@ class Outcome(NamedTuple):
     loss: float
     seconds: float
     mean_interval: float = 0.0
+    machine_seconds: float = 0.0  # The machines were up for this long in total, weighted by their speeds.
+    num_failures: int = 0
 
 
 class SgdLearner(Learner):
@@ -111,20 +130,29 @@ def start_run(job: Job, seed: int) -> VirtualRun:
     learners = [make_learner(recipe, seed) for _ in range(job.num_machines)]
     for learner in learners:
         learner.step_spec = StepSpec(BATCH_SIZE, job.accumulation, is_scalable=not recipe.uses_sgd)
-    joins_at, leaves_at = (share * recipe.seconds for share in _VISIT)
+        if job.failures and job.failures.keeps_optimizer:
+            learner.forget = lambda: None
     size = Setup(recipe.task).size
     optimizer_seconds = _OPTIMIZER_LAUNCH_SECONDS + size.num_parameters * _OPTIMIZER_SECONDS_PER_PARAMETER
+    machines = range(job.num_machines)
+    speeds = [
+        replace(LINKS[job.links], step_seconds=job.step_seconds / speed, optimizer_seconds=optimizer_seconds / speed)
+        for speed in map(job.speed, machines)
+    ]
     run = VirtualRun(
         SyncerConfig(recipe_learners=1 if job.uses_option else None),
         learners,
-        [replace(LINKS[job.links], optimizer_seconds=optimizer_seconds)] * job.num_machines,
+        speeds,
         seed=seed,
         data=DataSpec("text", "sequential", recipe.num_steps * BATCH_SIZE, BATCH_SIZE, num_epochs=1),
-        start_seconds=[0.0] + [joins_at] * (job.num_machines - 1) if job.has_visitors else (),
+        start_seconds=[job.periods(machine, seed)[0].begins_at for machine in machines],
         stands_for=size,
     )
-    for learner_id in range(1, job.num_machines) if job.has_visitors else ():
-        run.at(leaves_at, partial(run.preempt, learner_id, notice_seconds=30, away_seconds=math.inf))
+    notice_seconds = job.failures.notice_seconds if job.failures else 0.0
+    for machine in machines:
+        fail = partial(run.preempt, machine, notice_seconds) if notice_seconds else partial(run.crash, machine)
+        for period, following in pairwise(job.periods(machine, seed)):
+            run.at(period.ends_at - notice_seconds, partial(fail, following.begins_at - period.ends_at))
     return run
 
 
@@ -140,4 +168,9 @@ def train_together(job: Job, seed: int) -> Outcome:
     """Train a recipe on the machines of a job."""
     run = start_run(job, seed)
     run.run()
-    return Outcome(global_loss(run, job.recipe), run.saved_at, run.mean_interval)
+    machine_seconds, num_failures = 0.0, 0
+    for machine in range(job.num_machines):
+        for begins_at, ends_at in job.periods(machine, seed):
+            machine_seconds += job.speed(machine) * max(min(ends_at, run.saved_at) - begins_at, 0)
+            num_failures += ends_at < run.saved_at
+    return Outcome(global_loss(run, job.recipe), run.saved_at, run.mean_interval, machine_seconds, num_failures)

@@ -57,7 +57,7 @@ def preempt(run, learner_ids, notice_seconds):
     began_at = run.now
     for learner_id in learner_ids:
         run.preempt(learner_id, notice_seconds, math.inf)
-    run.run(until=began_at + min(notice_seconds, 40))
+    run.run(until=began_at + min(notice_seconds, 60))
     processes = [run.processes[learner_id] for learner_id in learner_ids]
     assert [process.progress.unmerged_steps() for process in processes] == [0] * len(processes)
     return max(process.milestones.exited_at for process in processes) - began_at
@@ -85,10 +85,12 @@ def test_stopped_learners_wait_for_each_other_as_long_as_the_syncer_does():
     assert run.participants[4] >= 11
 
 
-@pytest.mark.parametrize(("notice_seconds", "bytes_per_second"), [(14, 1e9), (36, 2e7)])
-def test_learner_does_not_wait_with_the_time_that_its_delivery_needs(notice_seconds, bytes_per_second):
+@pytest.mark.parametrize(("bytes_per_second", "min_wait", "max_wait"), [(1e9, 5, 20), (2e7, 0, 0)])
+def test_learner_waits_only_with_the_time_that_its_delivery_leaves(bytes_per_second, min_wait, max_wait):
     run = fleet_in_mid_step((10, 30), bytes_per_second)
-    assert preempt(run, [0], notice_seconds) < notice_seconds
+    preempt(run, [0], 60)
+    announced_at = run.processes[0].milestones.last_step_at + Speed.link_seconds
+    assert min_wait <= round(run.syncer.rounds.members[0].leaving_at - announced_at) <= max_wait
 
 
 def test_learner_that_leaves_alone_waits_only_two_steps_of_a_long_notice():
