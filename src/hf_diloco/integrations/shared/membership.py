@@ -28,6 +28,7 @@ from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
+from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.run_date import stop_asking_for_date, use_run_date
 from hf_diloco.integrations.shared.schedules import ScheduleFollower
@@ -49,10 +50,13 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
+from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 
-_RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")  # as in Accelerate
 _STEPS_WITHOUT_TOKENS = 10  # in a row
+_HOW_TO_CONTINUE = (
+    "To train the rest, start the script as a new learner without its checkpoint, or extend the run if it has ended."
+)
 _IN_SHUTDOWN = ("finish", "leave", "drain", "depart", "keep_global", "abandons_step", "abandons_evaluation")
 
 # A script that neither `launch` nor `join` has started prepares its data between this import and joining.
@@ -62,8 +66,7 @@ if os.environ.get("HF_DILOCO_SYNCER"):
 
 def check_token(plugin: DiLoCoPlugin) -> None:
     """Validate the auth token on rank 0, so that ``ConfigError`` is raised before the model is loaded."""
-    rank = next((os.environ[name] for name in _RANK_NAMES if name in os.environ), "0")
-    if rank == "0":
+    if is_first_rank():
         read_token(plugin.read_token())
 
 
@@ -83,6 +86,7 @@ class Membership:
         steps_from_epochs: Whether ``total_steps`` was computed from a number of epochs over this learner's data.
         resumed_at: The step of the checkpoint that the model was loaded from, or 0.
         resumed_from: The run key that this checkpoint holds, if any.
+        recipe_position: The recipe's step and batch that it holds, if any.
         work_record: The description of unmerged steps in the learner's last checkpoint, if any.
         processing_class: The tokenizer or processor to export.
         accelerator: The accelerator that clips the gradients.
@@ -109,6 +113,7 @@ class Membership:
         steps_from_epochs: bool = False,
         resumed_at: int = 0,
         resumed_from: str = "",
+        recipe_position: RecipePosition | None = None,
         work_record: str = "",
         processing_class: Any = None,
         accelerator: Any = None,
@@ -158,6 +163,7 @@ class Membership:
                 num_shards=num_shards_of(plugin),
                 resumed_at=resumed_at,
                 resumed_from=resumed_from,
+                recipe_position=recipe_position,
                 work_record=work_record,
                 files=files,
                 training=describe_training(self._optimizer, scheduler, total_steps, phases[1]),
@@ -365,11 +371,12 @@ class Membership:
 
     def _describe_early_end(self) -> str | None:
         learner = self.learner
-        if self.is_by_epochs:
+        if self.feed is not None and self.is_by_epochs:
+            num_missing = (self.feed.spec.limit - self.feed.latest_progress) // self.feed.spec.num_copies
             return (
-                f"The training loop of learner {learner.learner_id} ended before the run had trained its epochs. It "
-                "waits for the other learners. Put the whole epoch loop inside the `with DiLoCo(...)` block, or call "
-                "diloco.leave() to exit without waiting."
+                f"Learner {learner.learner_id} ran out of epochs or steps while the run had {num_missing:,} examples "
+                f"left. It waits for the other learners. {_HOW_TO_CONTINUE} If the script has a `with DiLoCo(...)` "
+                "block, put the whole epoch loop inside it, or call diloco.leave() to exit without waiting."
             )
         if learner.total_tokens:
             progress = learner.schedule.progress
@@ -377,8 +384,8 @@ class Membership:
             remedy = "To train all tokens, raise the script's number of steps."
         elif learner.recipe_steps:
             progress = learner.schedule.progress
-            position = f"{progress:.0%} of the recipe's steps"
-            remedy = "If the run ends early, resume it, or set its length in epochs."
+            position = f"{round(progress * learner.recipe_steps):,} of the recipe's {learner.recipe_steps:,} steps"
+            remedy = _HOW_TO_CONTINUE
         else:
             progress = learner.global_step / learner.total_steps if learner.total_steps else 1.0
             position = f"step {learner.global_step} of {learner.total_steps}"
