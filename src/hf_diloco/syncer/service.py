@@ -24,7 +24,6 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.hangs import only_stalled_remain
-from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror
@@ -305,8 +304,7 @@ class Syncer:
         if self.phase is not Phase.RUNNING:
             return False
         rounds = self._run.rounds
-        has_stopped = any(one.can_help and one.activity is not Activity.ACTIVE for one in rounds.members.present)
-        return has_stopped or rounds.phase is not RunPhase.TRAINING
+        return bool(rounds.members.resting) or rounds.phase is not RunPhase.TRAINING
 
     def _has_served_learners(self) -> bool:
         if not self._has_final_model():

@@ -50,14 +50,22 @@ class DataLedger:
         self._held_back: set[int] = set()
         self._requested_at: dict[int, float] = {}
         self._rejected_until: dict[int, float] = {}  # by learner, the last inner step that may have been rejected
-        self._taken: dict[str, SpanSet] = {}  # cache, by dataset, of the positions that are not free
+        # The next three are derived from the state, by dataset, so that a report need not visit every reader.
+        self._taken: dict[str, SpanSet] = {}
+        self._active_readers: dict[str, dict[int, Reader]] = {}
+        self._pending: dict[str, dict[int, int]] = {}
         self.blame = Blame(self.state, has_free_data=lambda reader: bool(self._free(reader)))
+
+    def _forget_derived(self) -> None:
+        self._taken.clear()
+        self._active_readers.clear()
+        self._pending.clear()
 
     def adopt(self, data: DatasetState) -> None:
         """Add a dataset with the given progress, or replace the one of the same name."""
         self._datasets[data.spec.dataset] = data
         self._maps[data.spec.dataset] = _position_map(data)
-        self._taken.clear()
+        self._forget_derived()
 
     def join(self, learner_id: int, incarnation: str, spec: DataSpec, machine: str = "") -> DataPlan:
         """Register a learner process. Unmerged data of the learner's previous process becomes available again."""
@@ -118,7 +126,7 @@ class DataLedger:
             reader.held = SpanSet.of(report.held)
             taken.add(report.held)
             if data.trained.missing(reader.held.missing(previous)):  # a lease was lost in transit, or returned
-                self._taken.clear()
+                self._forget_derived()
         # Discarded steps free their data now, because a learner on a slow link may never have another merge.
         settled_until = report.settled_until if self._config.on_arrival == "carry" else 0
         if report.is_settled and reader.unmerged:
@@ -127,6 +135,7 @@ class DataLedger:
             if settled_until > merged_until:
                 self._advance(reader, index, settled_until, 0)
         self._resolve(learner_id, reader)
+        self._recount(learner_id)
 
     def merged(self, learner_id: int, incarnation: str, fragment_index: int, at_step: int, num_steps: int) -> None:
         """Record that the ``num_steps`` inner steps up to ``at_step`` are durably merged in one fragment."""
@@ -136,6 +145,7 @@ class DataLedger:
             self._resolve(learner_id, reader)
             if self._rejected_until.get(learner_id) == math.inf:
                 self._rejected_until[learner_id] = at_step
+            self._recount(learner_id)
         elif (old := self._replaced.get(learner_id)) and old.incarnation == incarnation and old.dataset in self._maps:
             self._advance(old, fragment_index, at_step, num_steps)
             self._resolve(learner_id, old)
@@ -143,6 +153,7 @@ class DataLedger:
     def rejected(self, learner_id: int) -> None:
         """Record a rejected update, so that the learner's unmerged steps are excluded from the reported progress."""
         self._rejected_until[learner_id] = math.inf  # until its next merge
+        self._recount(learner_id)
 
     def lease(
         self,
@@ -169,6 +180,7 @@ class DataLedger:
         is_set_aside = learner_id in members and not members[learner_id].can_help
         revoked = tuple(reader.held) if is_set_aside else self._lost_by(learner_id, peers)
         reader.held.remove(revoked)
+        self._recount(learner_id)
         taken = self._taken_of(reader.dataset)
         paced_steps = self._steps_in_time(learner_id, peers, members, now)
         max_held = self._limit(learner_id, peers, min(max_steps, paced_steps))
@@ -184,13 +196,15 @@ class DataLedger:
         for lease in offer.leases:
             reader.held.add(lease.spans)
             taken.add(lease.spans)
+        self._recount(learner_id)
+        pending = self._pending_of(reader.dataset) | {learner_id: self._num_pending(learner_id)}
         unfinished = self.unfinished(members, now)
         if data.spec.num_epochs:
             self.state.progress.spread(unfinished, self._num_left(), self._num_total)
         return DataLease(
             number=request.number,
             readers=tuple(peers),
-            progress=self._maps[reader.dataset].progress(taken, map(self._num_pending, peers)),
+            progress=self._maps[reader.dataset].progress(taken, pending.values()),
             num_resolved=reader.num_records - len(reader.unmerged),
             is_complete=not unfinished,
             revoked=revoked,
@@ -241,7 +255,7 @@ class DataLedger:
         """Count the positions of each dataset that are unread, or whose steps were discarded."""
         num_left = {}
         for name, data in self._datasets.items():
-            num_read = self._maps[name].progress(self._taken_of(name), map(self._num_pending, self._active(name)))
+            num_read = self._maps[name].progress(self._taken_of(name), self._pending_of(name).values())
             num_left[name] = max(data.spec.limit - num_read, 0)
         return num_left
 
@@ -289,7 +303,7 @@ class DataLedger:
     def skip(self, item: Skipped) -> None:
         """Exclude bad data from training."""
         skipping.skip(self._datasets[item.dataset], item)
-        self._taken.clear()
+        self._forget_derived()
 
     def on_restart(self) -> None:
         """Record a restart of the syncer. Skipped files are tried again once a learner joins."""
@@ -323,7 +337,7 @@ class DataLedger:
     def _on_return(self, learner_id: int) -> None:
         self._expired.discard(learner_id)
         self._returned.add(learner_id)
-        self._taken.clear()
+        self._forget_derived()
 
     def _lost_by(self, learner_id: int, peers: Mapping[int, Reader]) -> Spans:
         """Return the held positions that are finished, or that other learners took while this one was away."""
@@ -358,7 +372,7 @@ class DataLedger:
                 if step.spans and step.step > reader.fault_step:
                     reader.has_trained, reader.num_faults, reader.has_retried = True, 0, False
                 continue
-            self._taken.clear()
+            self._forget_derived()
             # Merges that the syncer lost are not the learner's fault. One bad batch explains a rejection too, but after
             # a second, the learner may be broken.
             if learner_id in self._rejected_until and reader.num_faults != 1:
@@ -387,7 +401,7 @@ class DataLedger:
         if learner_id in self._readers and learner_id not in self._expired:
             self.blame.on_lost(learner_id)
             self._expired.add(learner_id)
-            self._taken.clear()
+            self._forget_derived()
 
     def _expire(self, members: Mapping[int, Member], now: float, *, wanted: str | None, waiter: Member | None) -> None:
         """Release the data of disconnected or stalled learners, using a shorter timeout for the ``wanted`` dataset."""
@@ -404,7 +418,7 @@ class DataLedger:
                 if not is_done:
                     self.blame.on_lost(learner_id)
                 self._expired.add(learner_id)
-                self._taken.clear()
+                self._forget_derived()
 
     def _expires_at(self, learner_id: int, member: Member, wanted: str | None, waiter: Member | None) -> float:
         """Return when a silent learner loses its data. If it returns after that, its unmerged steps are repeats."""
@@ -428,10 +442,24 @@ class DataLedger:
         return active_at + max(seconds, config.finish_wait_seconds, idle_seconds)
 
     def _active(self, dataset: str) -> dict[int, Reader]:
-        # After a rollback that skips data, the dataset also lists the learners that joined during the undone steps.
-        known = (who for who in self._datasets[dataset].learner_ids if who in self._readers)
-        learner_ids = (who for who in known if who not in self._expired)
-        return {who: self._readers[who] for who in learner_ids if self._readers[who].dataset == dataset}
+        if dataset not in self._active_readers:
+            # After a rollback that skips data, the dataset also lists the learners that joined during the undone steps.
+            known = (who for who in self._datasets[dataset].learner_ids if who in self._readers)
+            readers = ((who, self._readers[who]) for who in known if who not in self._expired)
+            self._active_readers[dataset] = {who: reader for who, reader in readers if reader.dataset == dataset}
+        return self._active_readers[dataset]
+
+    def _pending_of(self, dataset: str) -> dict[int, int]:
+        """Return :meth:`_num_pending` for each active reader of a dataset."""
+        if dataset not in self._pending:
+            self._pending[dataset] = {who: self._num_pending(who) for who in self._active(dataset)}
+        return self._pending[dataset]
+
+    def _recount(self, learner_id: int) -> None:
+        """Update :meth:`_pending_of` after a change to one reader."""
+        reader = self._readers.get(learner_id)
+        if reader is not None and learner_id in self._pending.get(reader.dataset, ()):
+            self._pending[reader.dataset][learner_id] = self._num_pending(learner_id)
 
     def _taken_of(self, dataset: str) -> SpanSet:
         if dataset not in self._taken:

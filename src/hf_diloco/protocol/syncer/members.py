@@ -6,6 +6,7 @@ import heapq
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import NamedTuple
 
 from hf_diloco._deprecated import renamed
@@ -238,6 +239,11 @@ class Member:
         idle_at = self.idle_at()
         return self.activity is not Activity.ACTIVE or bool(self.to_merge) or (idle_at is not None and now < idle_at)
 
+    def role(self, now: float) -> tuple[object, ...]:
+        """Return everything about the learner that the lists of :class:`Members` depend on."""
+        own_states = self.connection, self.instruction, self.activity, self.standing
+        return *own_states, self.healed, self.present(now), self.steps > 0, self.global_step > 0
+
     def hangs(self, now: float) -> bool:
         """Return whether the learner is connected but is not training, finishing or leaving."""
         waits = self.activity in FINISHED or self.to_merge or self.instruction in RELEASED
@@ -309,6 +315,9 @@ class Members(dict[int, Member]):
         self.pace_candidates: list[Member] = []  # the present learners that the clock and the link plan may follow
         # the candidate with the K-th largest global step, or the slowest if there are fewer than K
         self.pace_setter: Member | None = None
+        self.work = CombinedWork()  # the speeds and the number of the working learners
+        self._roles: dict[int, object] = {}
+        self._timeouts: dict[int, float] = {}
         self.suspended_until: float | None = None  # see `Rounds.suspend`
 
     def refresh(self, now: float) -> None:
@@ -318,19 +327,35 @@ class Members(dict[int, Member]):
         if len(helping) < self._config.min_quorum:
             helping = [member for member in self.present if member.can_help]
         self.pace_candidates = [one for one in helping if one.activity not in OUT_OF_WORK] or helping
-        first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
-        self.pace_setter = first[-1] if first else None
+        self._choose_pace_setter()
         self.working = [member for member in self.values() if self._is_working(member, now)]
         self.resting = [one for one in self.present if one.activity is not Activity.ACTIVE and one.can_help]
         holders = {member.learner_id for member in self.connected() if member.can_help}
         self.returning = self.may_return(now)
         self.written_off = self.keys() - holders - self.returning
         self.awaits_reports = not all(member.steps for member in self.working)
+        self.work = combined_work(self.working)
+        self._roles = {member.learner_id: member.role(now) for member in self.values()}
+        self._timeouts = {member.learner_id: self._timeout(member, now) for member in self.values()}
 
-    @property
-    def work(self) -> CombinedWork:
-        """The speeds and the number of the ``working`` learners."""
-        return combined_work(self.working)
+    def follow(self, member: Member, now: float) -> bool:
+        """Take in a message from one learner. Return False if it needs a :meth:`refresh`, which visits all."""
+        if member.role(now) != self._roles.get(member.learner_id) or self.awaits_reports:
+            return False
+        self._timeouts[member.learner_id] = self._timeout(member, now)
+        self._choose_pace_setter()
+        return True
+
+    def _choose_pace_setter(self) -> None:
+        first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=attrgetter("global_step"))
+        self.pace_setter = first[-1] if first else None
+
+    def _timeout(self, member: Member, now: float) -> float:
+        """Return when a learner next changes its role without a message."""
+        timeout = member.idle_at() if member.connection in LINKED else None
+        if member.connection is Connection.ABSENT:
+            timeout = member.absent_since + self._config.link_timeout_seconds
+        return timeout if timeout is not None and now < timeout else math.inf
 
     def _is_working(self, member: Member, now: float) -> bool:
         """Return whether a learner is training, or was under an earlier syncer and is about to report to this one."""
@@ -412,13 +437,7 @@ class Members(dict[int, Member]):
         return [*self.connected(), *(self[learner_id] for learner_id in sorted(self.may_return(now)))]
 
     def deadlines(self) -> list[float]:
-        """Return the times at which a request expires, or a learner becomes idle or times out."""
-        deadlines = []
-        timeout = self._config.link_timeout_seconds
-        for member in self.values():
-            deadlines += [request.deadline for request in member.requests.values()]
-            if (idle_at := member.idle_at()) is not None and member.connection in LINKED:
-                deadlines.append(idle_at)
-            if member.connection is Connection.ABSENT:
-                deadlines.append(member.absent_since + timeout)
-        return deadlines
+        """Return the times at which a request expires, and the next at which a learner becomes idle or times out."""
+        requests = filter(None, map(attrgetter("requests"), self.values()))
+        deadlines = {request.deadline for by_fragment in requests for request in by_fragment.values()}
+        return [*deadlines, min(self._timeouts.values(), default=math.inf)]

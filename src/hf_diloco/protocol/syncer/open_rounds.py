@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import (
@@ -129,10 +130,19 @@ class OpenRound:
         request = self.answered.get(member.learner_id) or member.requests.get(self.fragment_index)
         return request is not None and request.round == self.id
 
+    def awaits(self, member: Member) -> bool:
+        """Return whether a learner whose work counts has been asked by this round, and has not answered."""
+        return member.can_help and member.learner_id not in self.answered and self.has_asked(member)
+
     def has_yet_to_ask(self, member: Member) -> bool:
         """Return whether a learner has last steps for this round, but must apply earlier merges before it is asked."""
         is_asked = member.learner_id in self.answered or self.fragment_index in member.requests
         return not is_asked and member.fragments[self.fragment_index].reachable and self.lacks_last_steps(member)
+
+
+class _LinkKind(NamedTuple):
+    is_awaited: bool
+    is_slow: bool
 
 
 class OpenRounds:
@@ -167,6 +177,11 @@ class OpenRounds:
         self._requests = Requests(config, traffic, shares)
         self._queues: dict[int, list[OpenRound]] = {}  # of the fragments that have a round
         self._num_rounds = 0
+        # The next three describe the present learners as of the last call of `advance` without a sender.
+        self._awaited: list[Member] = []
+        self._on_slow_links: list[Member] = []
+        self._link_kinds: dict[int, _LinkKind] = {}
+        self._last_asked: list[Member] = []
 
     @property
     def opened(self) -> dict[int, OpenRound]:
@@ -184,23 +199,50 @@ class OpenRounds:
             del self._queues[fragment_index]
         return round
 
-    def advance(self, phase: RunPhase, outer_step: int, now: float) -> list[Send | MergeRound | DiscardRound]:
-        """Close the complete rounds, open the due ones and request updates."""
-        present = self._members.present
-        awaited = [member for member in present if member.can_help and self._traffic.is_awaited(member)]
-        actions = self._close_complete(now)
+    def _link_kind(self, member: Member) -> _LinkKind:
+        is_awaited = member.can_help and self._traffic.is_awaited(member)
+        return _LinkKind(is_awaited, is_slow=not is_awaited or self._traffic.upload_seconds(member) > 0)
+
+    def knows_link(self, member: Member) -> bool:
+        """Return whether a learner's link is as the last call of :meth:`advance` without a sender found it."""
+        known = self._link_kinds.get(member.learner_id)
+        return known is None or known == self._link_kind(member)
+
+    def _changed(self, sender: Member | None) -> list[Member]:
+        """Return the present learners that may have become ready for a request. A slow link does so over time."""
+        if sender is None:
+            present = self._members.present
+            kinds = self._link_kinds = {member.learner_id: self._link_kind(member) for member in present}
+            self._awaited = [member for member in present if kinds[member.learner_id].is_awaited]
+            self._on_slow_links = [member for member in present if kinds[member.learner_id].is_slow]
+            return present
+        kind = self._link_kinds.get(sender.learner_id)
+        return self._on_slow_links if kind is None or kind.is_slow else [sender, *self._on_slow_links]
+
+    def advance(
+        self, phase: RunPhase, outer_step: int, now: float, sender: Member | None = None
+    ) -> list[Send | MergeRound | DiscardRound]:
+        """Close the complete rounds, open the due ones and request updates.
+
+        ``sender`` is given after a routine message, which has changed no other learner.
+        """
+        changed = self._changed(sender)
+        actions = self._close_complete(now, None if sender is None else [*changed, *self._last_asked])
+        self._last_asked = []
         while phase in MERGING:
             num_open = len(self.opened)
-            self._open_due(awaited, now, final=phase is RunPhase.DRAINING)
-            actions += self._ask(awaited, now)
+            self._open_due(self._awaited, now, final=phase is RunPhase.DRAINING)
+            if actions or len(self.opened) > num_open:
+                changed = self._members.present
+            actions += self._ask([one for one in changed if self._link_kinds[one.learner_id].is_awaited], now)
             # If a new round expects no answer, no later message would close it.
             if len(self.opened) == num_open or not (closing := self._close_complete(now)):
                 break
             actions += closing
-        if phase is RunPhase.TRAINING and len(awaited) < len(present):
-            for member in present:
+        if phase is RunPhase.TRAINING and len(self._awaited) < len(self._members.present):
+            for member in self._on_slow_links:
                 actions += self._ask_ahead(member, outer_step, now)
-        for member in present:
+        for member in self._on_slow_links:
             if phase in MERGING and not member.can_help:
                 actions += self._requests.discard_work(member)
         return actions
@@ -256,8 +298,8 @@ class OpenRounds:
         """Return whether a round can open without its updates waiting in queues, or must open for a leaving learner."""
         if any(member.to_merge for member in awaited):
             return True
-        in_step = [member for member in awaited if self._traffic.copies.keeps_up(member) and self._keeps_pace(member)]
-        if not all(can_copy(member, num_planned) or member.num_late_requests for member in in_step):
+        copying = (member for member in awaited if not (can_copy(member, num_planned) or member.num_late_requests))
+        if any(self._traffic.copies.keeps_up(member) and self._keeps_pace(member) for member in copying):
             return False
         return all(self._traffic.is_free(member, now, num_planned) or member.num_late_requests for member in awaited)
 
@@ -299,6 +341,7 @@ class OpenRounds:
                 and (round.final or can_copy(member))
             ]
             if members:
+                self._last_asked += members
                 ask = Ask(round=round.id, fragment_index=index, version=self._current[index])
                 deadlines = [math.inf if round.final or self._keeps_pace(member) else LATE for member in members]
                 actions += self._requests.send(members, deadlines, ask, now)
@@ -368,13 +411,27 @@ class OpenRounds:
         closed = RoundClosed(round=round.id, fragment_index=round.fragment_index, is_missed=is_missed)
         return [Send(recipients, closed)] if recipients else []
 
-    def _close_complete(self, now: float) -> list[Send | MergeRound | DiscardRound]:
+    def _close_complete(
+        self, now: float, changed: Sequence[Member] | None = None
+    ) -> list[Send | MergeRound | DiscardRound]:
         actions: list[Send | MergeRound | DiscardRound] = []
         quorum = self._members.quorum()
         for round in self.opened.values():
-            if round.collecting and self._is_complete(round, quorum, now):
+            if not round.collecting or (changed is not None and self._still_waits(round, quorum, changed, now)):
+                continue
+            if self._is_complete(round, quorum, now):
                 actions += self._close(round, quorum, now)
         return actions
+
+    def _still_waits(self, round: OpenRound, quorum: int, changed: Sequence[Member], now: float) -> bool:
+        """Return True if a routine message has left a round incomplete. One missing answer is enough to tell."""
+        if round.updates and (round.quorum_at is None or len(round.updates) < quorum):
+            return False
+        index = round.fragment_index
+        if round.updates:
+            self._set_deadlines(round, [member for member in changed if round.awaits(member)], now)
+        asked = (member for member in self._awaited if index in member.requests)
+        return any(round.awaits(member) and now < member.requests[index].deadline for member in asked)
 
     def _is_complete(self, round: OpenRound, quorum: int, now: float) -> bool:
         """Return whether every learner that a round waits for has answered or missed its deadline."""

@@ -119,7 +119,7 @@ class Recipe:
         """Follow the learners and their speeds, once per global step."""
         if outer_step == self._reviewed_step:
             return
-        is_reconnecting = not all(member.steps for member in self._members.working)
+        is_reconnecting = self._members.awaits_reports
         if is_reconnecting or not (speeds := self._relative_speeds()):
             return
         # The first steps give only a rough speed, whose error would otherwise stay within the tolerance for good.

@@ -3,8 +3,11 @@
 ``Rounds`` takes messages and returns actions. It does no I/O, never blocks and takes the time as an argument, so real
 runs, simulations and tests use the same code. Its counterpart is ``protocol.learner.state.LearnerState``.
 
-After every input, ``_next_actions`` recomputes all pending work from the current state, so that reordered or lost
-messages cannot leave work undone. Messages from unknown learners or about unknown fragments are ignored.
+After an input, ``_next_actions`` recomputes all pending work from the current state, so that reordered or lost messages
+cannot leave work undone. That visits every learner, so a *routine* message, which changes nobody's role in a run that
+just trains, only recomputes the work that involves its sender. Every global step and merge still recomputes all.
+
+Messages from unknown learners or about unknown fragments are ignored.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.protocol.syncer.waits import Waits
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.protocol.syncer.workload import Workload
-from hf_diloco.protocol.wait_reason import Wait
+from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,6 +160,7 @@ class Rounds:
         self._starts_at = math.inf  # at the latest
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
         self.waits: list[Wait] = []  # as of the last input
+        self._just_trains = False  # no learner is leaving or out of work, and the run waits for nothing else
         self._ticked_at = now
         self.wake_at: float | None = None  # the next time at which to call `tick`
         self._actions: list[Action] = []
@@ -179,8 +183,10 @@ class Rounds:
             self._join(learner_id, message, now)
         elif (member := self.members.get(learner_id)) is not None:
             self._dispatch(member, message, now)
-            if isinstance(message, ms.Progress | ms.Alive) and member.connection in LINKED:
-                return self._next_actions(now, reporter=member)
+            is_report = isinstance(message, ms.Progress | ms.Alive) and member.connection in LINKED
+            if self._is_routine(member, now):
+                return self._routine_actions(member, now, is_report=is_report)
+            return self._next_actions(now, reporter=member if is_report else None)
         return self._next_actions(now)
 
     def record_work(self, length: RunLength, done: WorkDone, last_step: int) -> None:
@@ -195,6 +201,7 @@ class Rounds:
         standing = member.standing
         actions = self._standings.review(member, now)
         if member.standing is not standing:
+            self._just_trains = False
             self._refresh(now)
         return actions
 
@@ -217,7 +224,7 @@ class Rounds:
     @property
     def _num_steps_left(self) -> int:
         """The steps until the model is saved. There are none if the run is stopped, or all learners are leaving."""
-        are_leaving = all(member.connection is Connection.LEAVING for member in self.members.connected())
+        are_leaving = all(member.connection is not Connection.CONNECTED for member in self.members.values())
         if self.phase is not RunPhase.TRAINING or self.members.suspended_until is not None or are_leaving:
             return 0
         return self.workload.last_step - self.outer_step
@@ -546,6 +553,34 @@ class Rounds:
         self._actions += self._ending.release(self.current, now)
         if self.phase is not RunPhase.TRAINING:
             self.waits = self._waits.at(now)
+        is_leaving = any(map(_is_leaving_or_delivering, self.members.connected()))
+        is_ending = is_leaving or bool(self.members.resting) or self.has_stopped_early
+        self._just_trains = not is_ending and [wait.reason for wait in self.waits] == [WaitReason.TRAINING]
+        return self._take_actions(now)
+
+    def _is_routine(self, sender: Member, now: float) -> bool:
+        if sender.connection not in LINKED:
+            return False
+        is_unchanged = self._just_trains and self.has_values and now < (self.wake_at or math.inf)
+        return is_unchanged and self.traffic.is_planned_for(self.outer_step) and self.members.follow(sender, now)
+
+    def _routine_actions(self, sender: Member, now: float, *, is_report: bool) -> list[Action]:
+        if is_report:
+            self._actions += self._review(sender, now)
+        pace_setter = self.members.pace_setter
+        moves_clock = pace_setter is not None and pace_setter.global_step > self.outer_step
+        if (
+            moves_clock
+            or _is_leaving_or_delivering(sender)
+            or not self._just_trains
+            or not self.open_rounds.knows_link(sender)
+        ):
+            return self._next_actions(now)
+        self._actions += map(self._adjusted, self.open_rounds.advance(self.phase, self.outer_step, now, sender))
+        self._publish(sender)
+        return self._take_actions(now)
+
+    def _take_actions(self, now: float) -> list[Action]:
         self.wake_at = self._next_deadline(now)
         actions = self._actions
         self._actions = []
@@ -672,14 +707,15 @@ class Rounds:
             self.outer_step = max([self.outer_step, *finished_steps]) + 1
             self._due.all_at(self.outer_step)
 
-    def _publish(self) -> None:
+    def _publish(self, only_to: Member | None = None) -> None:
         # Skip fragments that are being merged: their value may already have been replaced by the next version.
         fragments = sorted(self._to_publish - self.open_rounds.merging())
         if not self.has_values or not fragments:
             return
-        self._to_publish.difference_update(fragments)
+        if only_to is None:
+            self._to_publish.difference_update(fragments)
         recipients: dict[ms.Publication, list[int]] = {}
-        for member in self.members.connected():
+        for member in self.members.connected() if only_to is None else [only_to]:
             outdated = {index for index in fragments if member.fragments[index].needs(self.current[index])}
             for publication in self._downloads.begin(member, sorted(outdated), self._final) if outdated else ():
                 index = publication.fragment_index
@@ -702,6 +738,10 @@ class Rounds:
         if self.phase is RunPhase.TRAINING and self._ending.finish_at is not None:
             deadlines.append(self._ending.finish_at)
         return min((deadline for deadline in deadlines if now < deadline < math.inf), default=None)
+
+
+def _is_leaving_or_delivering(member: Member) -> bool:
+    return member.connection is Connection.LEAVING or (member.can_help and bool(member.to_merge))
 
 
 if not TYPE_CHECKING:

@@ -6,6 +6,7 @@ import statistics
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NamedTuple
 
 from hf_diloco.protocol.messages import Progress
@@ -79,7 +80,7 @@ class CombinedWork:
     def tokens_per_second(self) -> float:
         return sum(self.rates.values())
 
-    @property
+    @cached_property
     def num_learners(self) -> int:
         """The M of the outer step, the weight decay and the clipping. It is at least 1."""
         if not self.rates:

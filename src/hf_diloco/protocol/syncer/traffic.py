@@ -69,6 +69,10 @@ class Traffic:
         if was_kept and not member.is_kept:
             self._refreshed_for = None  # nor be judged by the plan for its former link
 
+    def is_planned_for(self, outer_step: int) -> bool:
+        """Return whether the plan was made at this step, and no message has outdated it."""
+        return self._refreshed_for is not None and self._refreshed_for[0] == outer_step
+
     def refresh(self, outer_step: int, wanted_interval: float) -> None:
         """Plan again if the links have changed. ``wanted_interval`` is the merge interval on unlimited links."""
         if self._members.suspended_until is not None:

@@ -32,6 +32,9 @@ class Measure:
         self._workload = rounds.workload
         self._ledger = ledger
         self._data = data
+        # By learner, how fast it advances the run, and the list of working learners that this was computed for.
+        self._speeds: dict[int, float] = {}
+        self._working: list[Member] | None = None
         self.count(now)
         # The work of an earlier syncer counts in full, and the limits grow from there.
         self.advance(Work())
@@ -96,17 +99,21 @@ class Measure:
         # make the schedule run ahead, so they count at most one step of each learner.
         is_cautious = member.steps < 2 or len(self._workload.recorded.data.shares_left) > 1
         if not is_cautious:
-            return self._share_per_second() * member.step_seconds
+            return self._share_per_second(member) * member.step_seconds
         share = sum(
             self._workload.share_of_step(one) * min(member.step_seconds / one.step_seconds, 1)
             for one in self._rounds.members.working
         )
         return min(share, self._workload.length.max_share_per_step)
 
-    def _share_per_second(self) -> float:
-        members = self._rounds.members
-        speed = sum(map(self._workload.share_per_second, members.working))
-        return speed and min(speed, self._workload.length.max_share_per_step / members.pace_seconds)
+    def _share_per_second(self, reporter: Member) -> float:
+        """Return the speed of the run. All learners are visited only after a step, a merge or a change of role."""
+        if self._working is not self._rounds.members.working:
+            self._working = self._rounds.members.working
+            self._speeds = {one.learner_id: self._workload.share_per_second(one) for one in self._working}
+        elif reporter.learner_id in self._speeds:
+            self._speeds[reporter.learner_id] = self._workload.share_per_second(reporter)
+        return sum(self._speeds.values())
 
     def _recipe_steps(self, batch: RecipeBatch) -> float:
         """Return how many steps the recipe would take for the whole run, or 0 if that is unknown."""
@@ -119,12 +126,12 @@ class Measure:
             return float(f"{num_steps:.2g}")
         return float(length.amount) if length.unit is Unit.RECIPE_STEPS else 0.0
 
-    def estimate(self) -> None:
+    def estimate(self, reporter: Member) -> None:
         """Update the last step, and the beginning of the final decay, from the current speed of the learners."""
         run_spec = self._run_spec
         if self._workload.length.unit is Unit.STEPS:
             return
-        per_step = self._share_per_second() * self._rounds.members.pace_seconds
+        per_step = self._share_per_second(reporter) * self._rounds.members.pace_seconds
         if not per_step:
             return
         share_left = 1 - self._workload.share()

@@ -213,7 +213,7 @@ class SharedProgress:
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))
         if self.recipe is not None:
             self.recipe.review(self._rounds.outer_step)
-        self._measure.estimate()
+        self._measure.estimate(member)
         position = self._measure.position(member)
         is_waiting = report.expects_end
         actions = self._rounds.instruct(learner_id, now, is_waiting=is_waiting, has_step_left=position.has_step_left)
