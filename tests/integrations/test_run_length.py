@@ -73,7 +73,7 @@ class EndsAtStep2(TrainerCallback):
         control.should_training_stop = state.global_step == 2
 
 
-def test_extension_trains_the_data_of_a_lost_site(run):
+def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data):
     waits = {"finish_wait_seconds": 0, "link_timeout_seconds": 0.1}
     first = run(**waits)
     first.thread.start()
@@ -100,6 +100,7 @@ def test_extension_trains_the_data_of_a_lost_site(run):
     torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
 
 
+@pytest.mark.filterwarnings("ignore:training ended early")
 def test_extension_does_not_undo_an_early_stop(run):
     first = run()
     trainer = learner(first, 0, table(40))
@@ -109,6 +110,7 @@ def test_extension_does_not_undo_an_early_stop(run):
     again = run(may_extend=True)
     again.train(trainer := learner(again, 0, table(40)))
     assert not reads(trainer)
+    assert latest_run(again.directory).facts.has_stopped_early, "nor does the next one"
 
 
 def test_results_belong_to_the_same_run_until_it_is_extended(run):

@@ -24,9 +24,9 @@ def make_update(round, fragment_index, update_id, steps, anchor, held_seconds=0.
 class Syncer:
     """A wrapper around the ``Rounds`` state machine, with a manual clock and a chainable method for each event."""
 
-    def __init__(self, num_learners=0, **settings):
+    def __init__(self, num_learners=0, num_epochs=None, **settings):
         settings = {"num_fragments": 2, "sync_every": 4, "expected_learners": max(num_learners, 1), **settings}
-        self.rounds = Rounds(SyncerConfig(**settings))
+        self.rounds = Rounds(SyncerConfig(**settings), num_epochs=num_epochs)
         self.now = 0.0
         self.actions = []
         if num_learners:

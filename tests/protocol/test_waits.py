@@ -61,6 +61,12 @@ def test_wait_for_an_absent_learner_depends_on_why_the_other_has_left(goodbye, a
     assert_ends_with(syncer, wait)
 
 
+def test_learner_that_has_yet_to_reach_a_possible_last_epoch_is_listed():
+    syncer, request = Syncer(2, num_epochs=4), ms.MayEnd(num_epochs=2, is_settled=True)
+    assert not syncer.rounds.possible_end.answer(0, request, syncer.rounds.current, share=0.5)
+    assert Wait(1, WaitReason.END_OF_EPOCH) in syncer.send(0, request).rounds.waits
+
+
 def test_straggler_is_listed_until_the_finish_timeout():
     syncer = Syncer(2).step(0, 1, finished=True)
     assert syncer.rounds.waits == [Wait(1, WaitReason.LAST_STEPS, 60)]

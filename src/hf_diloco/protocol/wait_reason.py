@@ -22,6 +22,7 @@ class WaitReason(str, Enum):
     ONLY_READER = "only_reader"
     HELD_DATA = "held_data"
     DELIVERY = "delivery"
+    END_OF_EPOCH = "end_of_epoch"
     CONTINUATION = "continuation"
     LAST_STEPS = "last_steps"
     PAUSE = "pause"
@@ -29,6 +30,11 @@ class WaitReason(str, Enum):
     FINAL_UPDATES = "final_updates"
     DOWNLOAD = "download"
     EXIT = "exit"
+
+    @property
+    def is_normal(self) -> bool:
+        """Whether a healthy learner that is at work can cause such a wait."""
+        return _WORDINGS[self].is_renewed
 
 
 class Wait(NamedTuple):
@@ -53,14 +59,14 @@ class _Wording(NamedTuple):
 
 
 _EVICT = "To go on without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine."
-_EVICT_WITH_LOSS = f"{_EVICT} That discards its unmerged work."
+_EVICT_WITH_LOSS = "If it is stuck, `hf-diloco evict RUN_DIR {id}` ends the wait and discards its unmerged work."
 _STOP_SYNCER = "The run is saved, so you can stop the syncer."
 
 _WORDINGS = {
     WaitReason.START: _Wording("to join", "Start one, or lower --expected-learners."),
     WaitReason.TRAINING: _Wording("to train the rest", "To stop early, run `hf-diloco stop RUN_DIR`.", is_renewed=True),
     WaitReason.QUORUM: _Wording("to complete the quorum", "Start one, or resume with a lower --min-quorum."),
-    WaitReason.RECONNECTION: _Wording("to reconnect", "The limit is --link-timeout-seconds."),
+    WaitReason.RECONNECTION: _Wording("to reconnect", "The limit is --heartbeat-timeout-seconds."),
     WaitReason.RESTART: _Wording(
         "to continue the training",
         "Restart it. To end without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine, or `hf-diloco "
@@ -69,6 +75,7 @@ _WORDINGS = {
     WaitReason.ONLY_READER: _Wording("to return, because no other learner has its data", f"Restart it. {_EVICT}"),
     WaitReason.HELD_DATA: _Wording("to train the rest of its data", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.DELIVERY: _Wording("to deliver its work", _EVICT_WITH_LOSS, is_renewed=True),
+    WaitReason.END_OF_EPOCH: _Wording("to complete an epoch that may be the last", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.CONTINUATION: _Wording("to train the rest", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.LAST_STEPS: _Wording("to take its last steps", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.PAUSE: _Wording("to end a pause, such as an evaluation", _EVICT_WITH_LOSS, is_renewed=True),

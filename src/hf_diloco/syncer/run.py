@@ -24,7 +24,6 @@ from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.warning import Warn
@@ -131,10 +130,12 @@ class RunCoordinator:
             recovered=recovered,
             now=time.monotonic(),
             remote_fragments=self.state.remote,
+            num_epochs=run_spec.num_epochs,
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
-        self.possible_end = PossibleEnd(self.rounds.members, run_spec.num_epochs)
+        self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
+        self.possible_end = self.rounds.possible_end
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self.progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
@@ -613,7 +614,7 @@ class RunCoordinator:
             global_step=self.outer_step,
             lost_until=self._lost_until,
             missed_stop=self.progress.missed_stop(),
-            has_stopped_early=self.rounds.has_stopped_early,
+            has_stopped_early=self._had_stopped_early or self.rounds.has_stopped_early,
         )
 
     def save(self) -> None:

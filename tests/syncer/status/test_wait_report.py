@@ -1,14 +1,20 @@
 """Tests in virtual time that a long wait reaches the status, the tape and the learners that wait."""
 
 import math
+from unittest.mock import Mock
 
 import pytest
 from pairs.jobs import Incident, Job, Machine
 from pairs.runs import JobRun
 
+from hf_diloco import SyncerConfig
 from hf_diloco.monitoring.formatting import brief_lines
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.wait_reason import Wait, WaitReason
 from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.status.wait_report import WaitReport
 
 pytestmark = pytest.mark.fast
 
@@ -59,3 +65,15 @@ def test_hour_of_waiting_for_a_lost_site_is_shown(kind):
     began, ended = run.wait_events
     assert began["max_seconds"] == pytest.approx(3583, abs=5)
     assert ended["lasted_seconds"] == pytest.approx(3584, abs=5)
+
+
+@pytest.mark.parametrize(("step_seconds", "shown_at"), [(1, 60), (60, 600)])
+def test_wait_for_a_healthy_learner_is_shown_after_a_minute_or_ten_steps(step_seconds, shown_at):
+    rounds, status = Rounds(SyncerConfig()), Status()
+    rounds.members[0] = Member(0, "a", [], step_seconds=step_seconds)
+    rounds.waits = [Wait(0, WaitReason.LAST_STEPS)]
+    report = WaitReport(rounds, Mock(), Mock())
+    for now in (0, shown_at - 1, shown_at):
+        report.update(now)
+        report.describe(status, now)
+        assert len(status.wait_notes) == (now == shown_at)

@@ -38,9 +38,19 @@ class PossibleEnd:
         if not request.is_settled:
             return []
         self._settled.add(learner_id)
-        if self._may_end_here(share) and any(map(self._is_awaited, self._members.connected())):
+        if self.awaited(share):
             return []
         return [Send((learner_id,), AllMerged(versions=tuple(current)))]
+
+    def awaited(self, share: float) -> list[Member]:
+        """Return the learners that the others wait for at that epoch."""
+        if not (self._settled and self._may_end_here(share)):
+            return []
+        return list(filter(self._is_awaited, self._members.connected()))
+
+    def arrived(self) -> list[Member]:
+        """Return the connected learners that have reached that epoch and delivered their steps."""
+        return [member for member in self._members.connected() if member.learner_id in self._settled]
 
     def end(self, share: float) -> int | None:
         """Record the end of the run. Return the epochs of the shorter reading if the scripts have ended there."""

@@ -42,6 +42,7 @@ from hf_diloco.protocol.syncer.open_rounds import (
     OpenRounds,
     RejectUpdate,
 )
+from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.rivals import Rivals
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.standings import Standings
@@ -87,6 +88,7 @@ class Rounds:
             is new and the first learner supplies the initial parameters.
         now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
         remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
+        num_epochs: The length of a run by epochs. See possible_end.py.
     """
 
     def __init__(
@@ -97,6 +99,7 @@ class Rounds:
         recovered: Recovered | None = None,
         now: float = 0.0,
         remote_fragments: Collection[int] = (),
+        num_epochs: float | None = None,
     ) -> None:
         self._remote_fragments = remote_fragments
         self.config = config
@@ -141,7 +144,8 @@ class Rounds:
         self._ending = Ending(config, self.members, phase, self.workload)
         self.deliveries = Deliveries(config, self.members, self.traffic, self.workload)
         self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self.workload)
-        self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries)
+        self.possible_end = PossibleEnd(self.members, num_epochs)
+        self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries, self.possible_end)
         self.hangs = self._standings.hangs
         self.rivals = Rivals(self.current, self.shares, self.open_rounds)
         self.has_values = recovered is not None
@@ -160,7 +164,8 @@ class Rounds:
         self._starts_at = math.inf  # at the latest
         self._merged_at: deque[int] = deque(maxlen=len(self.current) + 1)  # outer steps of recent merges with a quorum
         self.waits: list[Wait] = []  # as of the last input
-        self._just_trains = False  # no learner is leaving or out of work, and the run waits for nothing else
+        # Whether no learner is leaving or out of work, and the run waits for nothing but training.
+        self._just_trains = False
         self._ticked_at = now
         self.wake_at: float | None = None  # the next time at which to call `tick`
         self._actions: list[Action] = []
@@ -184,7 +189,7 @@ class Rounds:
         elif (member := self.members.get(learner_id)) is not None:
             self._dispatch(member, message, now)
             is_report = isinstance(message, ms.Progress | ms.Alive) and member.connection in LINKED
-            if self._is_routine(member, now):
+            if not isinstance(message, ms.MayEnd) and self._is_routine(member, now):
                 return self._routine_actions(member, now, is_report=is_report)
             return self._next_actions(now, reporter=member if is_report else None)
         return self._next_actions(now)
@@ -569,12 +574,8 @@ class Rounds:
             self._actions += self._review(sender, now)
         pace_setter = self.members.pace_setter
         moves_clock = pace_setter is not None and pace_setter.global_step > self.outer_step
-        if (
-            moves_clock
-            or _is_leaving_or_delivering(sender)
-            or not self._just_trains
-            or not self.open_rounds.knows_link(sender)
-        ):
+        has_changed = _is_leaving_or_delivering(sender) or not self.open_rounds.knows_link(sender)
+        if moves_clock or has_changed or not self._just_trains:
             return self._next_actions(now)
         self._actions += map(self._adjusted, self.open_rounds.advance(self.phase, self.outer_step, now, sender))
         self._publish(sender)

@@ -29,6 +29,7 @@ from hf_diloco.protocol.syncer.member_states import (
     Standing,
 )
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, RETURN_SECONDS, Member, Members
+from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.workload import Workload
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
@@ -37,13 +38,20 @@ class Waits:
     """Derives the waits of a run from the state of its learners. It has no state of its own."""
 
     def __init__(
-        self, config: SyncerConfig, members: Members, ending: Ending, workload: Workload, deliveries: Deliveries
+        self,
+        config: SyncerConfig,
+        members: Members,
+        ending: Ending,
+        workload: Workload,
+        deliveries: Deliveries,
+        possible_end: PossibleEnd,
     ) -> None:
         self._config = config
         self._members = members
         self._ending = ending
         self._workload = workload
         self._deliveries = deliveries
+        self._possible_end = possible_end
 
     def at(self, now: float, starts_at: float | None = None) -> list[Wait]:
         """Return what the run waits for. ``starts_at`` is the latest start of a run that has yet to start."""
@@ -108,6 +116,8 @@ class Waits:
         """Name what holds up the merges, or the learners that have nothing to train."""
         if self._members.lacks_quorum(now):
             yield Wait(None, WaitReason.QUORUM)
+        for member in self._possible_end.awaited(self._workload.share()):
+            yield Wait(member.learner_id, WaitReason.END_OF_EPOCH, _hangs_at(member))
         activities = {member.activity for member in self._members.resting}
         if Activity.OUT_OF_DATA in activities:
             for wait in self._workload.recorded.data.waits:

@@ -19,6 +19,7 @@ logger = logging.getLogger(__name__)
 # Every ending has many brief waits, which would only fill the tape and the terminals.
 _MIN_RECORDED_SECONDS = 1.0
 _MIN_SHOWN_SECONDS = 10.0
+_MIN_SHOWN_IF_NORMAL_SECONDS = 60.0
 _REPEAT_SECONDS = 600.0
 
 _Key = tuple[int | None, WaitReason]
@@ -67,13 +68,21 @@ class WaitReport:
         groups = defaultdict(list)
         for key, wait in self._waits.items():
             # The headline of the status and the learners that join already explain the start.
-            if now >= self._began_at[key] + _MIN_SHOWN_SECONDS and wait.reason is not WaitReason.START:
+            if now >= self._began_at[key] + self._shown_after(wait) and wait.reason is not WaitReason.START:
                 groups[wait.reason].append(wait)
         return groups
 
+    def _shown_after(self, wait: Wait) -> float:
+        member = None if wait.learner_id is None else self._rounds.members.get(wait.learner_id)
+        if member is not None and wait.reason.is_normal:
+            return member.timeout(_MIN_SHOWN_IF_NORMAL_SECONDS)
+        return _MIN_SHOWN_SECONDS
+
     def _announce(self, waits: list[Wait], told_at: dict[int | None, float], now: float) -> None:
         awaited = {wait.learner_id for wait in waits}
-        waiting = [member.learner_id for member in self._rounds.members.resting if member.learner_id not in awaited]
+        is_at_epoch = waits[0].reason is WaitReason.END_OF_EPOCH
+        idle = self._rounds.possible_end.arrived() if is_at_epoch else self._rounds.members.resting
+        waiting = [member.learner_id for member in idle if member.learner_id not in awaited]
         for learner_id in (None, *waiting):
             if now < told_at.get(learner_id, -math.inf) + _REPEAT_SECONDS:
                 continue
