@@ -19,8 +19,8 @@ class Model:
     """Has one tensor per fragment, and trains one token per step."""
 
     def __init__(self, num_fragments):
-        self.shapes = {f"weight{index}": (8,) for index in range(num_fragments)}
-        self._weights = torch.ones(num_fragments, 8)
+        self.shapes = {f"weight{index}": (256,) for index in range(num_fragments)}
+        self._weights = torch.ones(num_fragments, 256)
 
     def begin_step(self, step):
         pass
