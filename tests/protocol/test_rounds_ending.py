@@ -251,8 +251,7 @@ def test_hung_learner_does_not_block_finishing(has_trained):
 def test_recovered_learner_gets_the_final_values():
     syncer = Syncer(2, finish_wait_seconds=60, link_timeout_seconds=10)
     held = tuple(syncer.rounds.current)
-    syncer.lose(1)
-    syncer.now = 40.0
+    syncer.lose(1).tick(40.0)
     syncer.step(0, 20, finished=True)
     drain(syncer, 0)
     syncer.save().lose(0, permanently=True)
