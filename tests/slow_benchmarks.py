@@ -105,6 +105,14 @@ def test_trl_trainers_benchmark_runs(tmp_path):
     assert min(figures(output, "sft: learners #, plain #")) > 0.1
 
 
+def test_router_bias_benchmark_runs(tmp_path):
+    output = run_benchmark("router_bias.py --models afmoe --seeds 1 --steps 200", tmp_path, may_miss_target=True)
+    for row in ("one machine", "learners", "export", "adopting"):
+        loss, _, largest_bias = figures(output, f"afmoe, {row}: loss #, load #, largest bias #")
+        assert loss < math.log(32)
+        assert largest_bias > 0
+
+
 def test_hub_models_benchmark_runs(tmp_path, hub_environment):
     command = "hub_models.py --only lora --steps 4"
     output = run_benchmark(command, tmp_path, environment=hub_environment, may_miss_target=True)

@@ -9,6 +9,7 @@ import signal
 import psutil
 import pytest
 from children import running_children, wait_until
+from safetensors.torch import load_file
 
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import read_tape
@@ -81,6 +82,7 @@ def test_syncer_restarts_and_its_warnings_are_shown(launch):
     """Check that the syncer is restarted even without `--restart`, and that its warnings are shown on exit."""
     run = launch("--steps", 100_000, "--batch-norm")
     run.until_training()
+    wait_until(lambda: '"kind": "state"' in run.directory.tape.read_text(), "the running statistics")
     psutil.Process(run.directory.read_status()["pid"]).kill()
     wait_until(lambda: len(run.joins(0)) == 2, "the learners to find the syncer again")
     assert len(set(run.joins(0))) == 1, "the learners were kept alive"
@@ -91,7 +93,7 @@ def test_syncer_restarts_and_its_warnings_are_shown(launch):
     output = run.output.read_text()
     assert "The syncer failed (killed by SIGKILL, possibly out of memory)." in output
     assert "The syncer is restarting." in output
-    assert "Warning: No learner sent its running statistics" in output, run.text()
+    assert load_file(run.directory.model / "model.safetensors")["batch_norm.running_mean"].any(), run.text()
     assert "Warning: The architecture (Normalized) is not a Transformers" in output, run.text()
 
 

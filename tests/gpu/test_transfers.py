@@ -8,6 +8,7 @@ import torch
 import typer
 from host_waits import host_waits
 from trainers import make_model
+from watched_model import WatchedModel
 
 from hf_diloco.cli import device_check
 from hf_diloco.cli.doctor import doctor
@@ -40,6 +41,23 @@ def test_fragment_operations_match_cpu(dtype):
             getattr(expected, change)(fragment, values)
             assert torch.equal(parameters.read(fragment).result(), expected.read(fragment).result()), change
             assert parameters.holds(fragment, expected.read(fragment).result())
+
+
+def test_changing_state_is_found_and_sent_without_blocking_host():
+    model = torch.nn.BatchNorm1d(4).to(DEVICE)
+    model.bias.requires_grad_(False)
+    watched = WatchedModel(ModelParameters(model))
+    for _ in range(9):
+        with host_waits() as waits:
+            watched.step()
+            model.bias.data += 1
+            model.num_batches_tracked += 1
+        assert waits == []
+        torch.cuda.synchronize(DEVICE)
+    for read, count in ((lambda: in_new_thread(watched.sent), 7), (watched.end, 9)):
+        values = read()
+        assert values["bias"].tolist() == [count] * 4
+        assert values["num_batches_tracked"] == count
 
 
 def test_reading_and_updating_fragment_does_not_block_host():

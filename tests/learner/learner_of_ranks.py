@@ -24,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import LlamaConfig, LlamaForCausalLM
 from transformers.modeling_outputs import CausalLMOutput
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
+from watched_model import WatchedModel
 
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.learner.agreement import OneRank, SeveralRanks
@@ -241,6 +242,18 @@ KINDS: dict[str, tuple[Callable[[], nn.Module], Callable[[], nn.Module]]] = {
 }
 
 
+def check_changing_state(trained: Trained, constants: dict[str, torch.Tensor]) -> None:
+    """Check that rank 0 sends whole tensors after a change of their last value, which another rank may hold."""
+    watched = WatchedModel(trained.parameters, trained.ranks)
+    changed = {name: value.clone() for name, value in constants.items()}
+    for value in changed.values():
+        value.view(-1)[-1] += 1
+    trained.parameters.load_constants(changed.items())
+    torch.testing.assert_close(watched.steps(4), {} if trained.ranks.rank else changed, rtol=0, atol=0)
+    trained.parameters.load_constants(constants.items())
+    torch.testing.assert_close(watched.end(), {} if trained.ranks.rank else constants, rtol=0, atol=0)
+
+
 def compare(kind: str, group: dist.ProcessGroup) -> None:
     make_single, make = KINDS[kind]
     rank = dist.get_rank()
@@ -261,6 +274,7 @@ def compare(kind: str, group: dist.ProcessGroup) -> None:
         trained.parameters.load_constants(adopted)
     constants = dict(ours.parameters.constants())
     torch.testing.assert_close(constants, {} if rank else dict(adopted), rtol=0, atol=0)
+    check_changing_state(ours, dict(adopted))
     before, is_exact = None, "schedule-free" not in kind  # its lerp_ rounds differently at the end of a shard
     for stage, _ in zip(stages(ours), stages(single), strict=True):
         values, expected = ours.values(rank), single.values(0)

@@ -82,8 +82,11 @@ def check_reads_and_writes(model, group, num_fragments):
 def check_constants(model, group):
     model.requires_grad_(False).register_parameter("trained", nn.Parameter(torch.ones(1)))
     expected = {name: tensor.full_tensor() for name, tensor in model.named_parameters() if name != "trained"}
-    constants = dict(ModelParameters(model, group).constants())
-    torch.testing.assert_close(constants, {} if dist.get_rank() else expected, rtol=0, atol=0)
+    parameters = ModelParameters(model, group)
+    torch.testing.assert_close(dict(parameters.constants()), {} if dist.get_rank() else expected, rtol=0, atol=0)
+    read = parameters.read_constants(parameters.constant_tensors())
+    if not dist.get_rank():
+        torch.testing.assert_close(read(), expected, rtol=0, atol=0)
 
 
 def check_refusals(mesh, group):

@@ -13,6 +13,8 @@ from transformers import (
     GPT2LMHeadModel,
     LlamaConfig,
     LlamaForCausalLM,
+    RwkvConfig,
+    RwkvModel,
     T5Config,
     T5ForConditionalGeneration,
     ViTConfig,
@@ -307,24 +309,20 @@ def test_constants_consist_of_frozen_parameters_and_persistent_buffers():
     assert model[0].weight.any()
 
 
-def test_buffers_changed_by_training_are_tracked():
-    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    for name in ("counter", "same", "grows", "breaks"):
-        model.register_buffer(name, torch.zeros(2))
-    model.register_buffer("dropped", torch.zeros(2), persistent=False)
-    parameters = ModelParameters(model)
-    assert parameters.running() == {"1.num_batches_tracked", "1.running_mean", "1.running_var"}
-    parameters.constants_digest()
-    assert [name for name, _ in parameters.statistics()] == sorted(parameters.running())
-    model.counter = model.counter + 1  # replaces the tensor instead of updating it
-    model.dropped += 1
-    model.grows = torch.zeros(3)
-    model.breaks[0] = torch.nan
-    model.register_buffer("new", torch.zeros(1))
-    with pytest.warns(DiLoCoWarning, match="3 buffers hold NaN.*'breaks'"):
-        found = dict(parameters.statistics())
-    assert found.keys() == parameters.running() | {"counter"}
-    assert torch.equal(found["counter"], torch.ones(2))
+@torch.no_grad()
+def test_rwkv_is_read_and_written_without_the_rescaling_of_its_evaluation():
+    model = RwkvModel(RwkvConfig(vocab_size=8, hidden_size=4, num_hidden_layers=2, rescale_every=1)).eval()
+    parameters, inputs = ModelParameters(model), torch.tensor([[1, 2]])
+    (fragment,) = FragmentLayout.build(parameters.shapes, 1).fragments
+    values = parameters.read(fragment).result()
+    expected = model(inputs).last_hidden_state
+    assert not parameters.holds(fragment, values)
+    assert torch.equal(parameters.read(fragment).result(), values)
+    for _ in range(2):
+        assert torch.equal(model(inputs).last_hidden_state, expected)
+        parameters.write_(fragment, values)
+    model.train()(inputs)
+    assert parameters.holds(fragment, values)
 
 
 def test_trainable_and_constant_tensors_cover_the_state_dict():

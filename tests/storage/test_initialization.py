@@ -1,6 +1,7 @@
 import pytest
 import torch
 
+from hf_diloco.core.packing import pack_tensors
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage.global_model.initialization import InitialModel
@@ -15,9 +16,36 @@ def initial_model():
     return found
 
 
-def take(to, learner_id, name, value):
-    message = ms.Statistic(name=name, dtype=str(value.dtype).removeprefix("torch."), shape=tuple(value.shape))
-    to.take_statistic(learner_id, message, value.reshape(-1).view(torch.uint8))
+def take(to, learner_id, name, value, occasion="finished", oversized=(), tokens=()):
+    message = ms.Statistic(occasion=occasion, oversized=oversized)
+    return to.take_statistic(learner_id, message, pack_tensors({name: value}), dict(tokens))
+
+
+def test_average_is_renewed_once_per_round_and_forgets_a_silent_learner():
+    ours = initial_model()
+
+    def report(learner_id, value):
+        averages = take(ours, learner_id, "frozen", torch.full((3,), value), "training", tokens={0: 1, 1: 3})
+        return averages["frozen"].unique().item() if averages else None
+
+    assert report(0, 4.0) == 4
+    assert [report(1, 8.0), report(0, 0.0)] == [None, 6]
+    assert [report(1, 4.0), report(0, 8.0)] == [None, 5]
+    assert [report(1, 0.0) for _ in range(4)] == [None, 2, 0, 0]
+
+
+def test_oversized_tensor_comes_from_the_learner_with_the_most_tokens():
+    ours = initial_model()
+    for learner_id, occasion in enumerate(("finished", "finished", "finished", "leaving")):
+        value = torch.full((3,), 10.0 + learner_id)
+        assert not take(ours, learner_id, "frozen", value, occasion, ("frozen",), {0: 5, 1: 9, 2: 1, 3: 99})
+    ours.average_buffers({})
+    assert ours.constants["frozen"].unique() == 11
+
+
+def test_malformed_payload_is_rejected():
+    with pytest.raises(MessageError, match="not in safetensors format"):
+        initial_model().take_statistic(0, ms.Statistic(), torch.ones(20, dtype=torch.uint8), {})
 
 
 def test_running_stats_are_averaged_and_counters_are_copied():

@@ -111,7 +111,7 @@ class RankedLearner:
         for step in range(1, 10 * self._steps):
             inputs = torch.randn(4, 4, generator=generator)
             nn.functional.mse_loss(model(inputs), inputs[:, :2] * 2).backward()
-            grads = [parameter.grad for parameter in model.parameters()]
+            grads = [parameter.grad for parameter in model.parameters() if parameter.requires_grad]
             bucket = nn.utils.parameters_to_vector(grads)
             gradients.allreduce([bucket]).wait()
             nn.utils.vector_to_parameters(bucket / self._num_ranks, grads)

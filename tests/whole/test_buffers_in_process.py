@@ -58,13 +58,15 @@ def between(value: torch.Tensor, ends: list[torch.Tensor]) -> bool:
 
 def test_buffers_are_averaged_when_all_learners_leave(tmp_path: Path) -> None:
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
-    world.start(train_some, world, 0, 20)
-    world.start(train_some, world, 1, 40)
+
+    # With more steps, the values of a learner that leaves long before the other one would expire.
+    world.start(train_some, world, 0, 2)
+    world.start(train_some, world, 1, 3)
     world.join()
     _, constants, _ = world.syncer.model()
     for name in ("norm.running_mean", "seen"):
         assert between(constants[name], [world.models[who].get_buffer(name) for who in (0, 1)]), name
-    assert constants["norm.num_batches_tracked"] == 20, "of the first learner"
+    assert constants["norm.num_batches_tracked"] == 2, "of the first learner"
     assert torch.equal(constants["scale"], torch.ones(2))
     assert not world.tape("warning")
 
@@ -90,7 +92,8 @@ def test_buffers_of_finished_learners_take_precedence(tmp_path: Path) -> None:
         assert torch.equal(constants[name], world.models[1].get_buffer(name)), name
 
 
-def test_warns_if_no_learner_uploads_buffers(tmp_path: Path) -> None:
+def test_warns_if_no_learner_uploads_buffers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hf_diloco.core.state_limits.MAX_FOLLOWED_BYTES", 0)
     world = World(tmp_path, num_fragments=2, sync_every=4)
     learner = world.start(train_some, world, 0, 30, ends="is gone")
     learner.join(DEADLINE_SECONDS)

@@ -20,7 +20,7 @@ def export(
     out: Annotated[Path, typer.Argument(metavar="OUT", help="Directory to write the model to.")],
     checkpoint: Annotated[
         int | None,
-        typer.Option(metavar="STEP", min=0, help="Global step of the checkpoint. Default: the newest complete one."),
+        typer.Option(metavar="STEP", min=0, help="Global step of a checkpoint. Default: the newest merged model."),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in OUT.")] = False,
 ) -> None:
@@ -32,6 +32,7 @@ def export(
 
     from hf_diloco.storage.saved_run import latest_run, run_at_step
     from hf_diloco.syncer.export.model_directory import export_checkpoint
+    from hf_diloco.syncer.export.newest import export_newest
 
     found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint)
     if found is None and not directory.has_run:
@@ -41,8 +42,12 @@ def export(
             f"The run directory {directory.path} holds no checkpoint yet. The syncer writes the first one when a "
             "learner has joined."
         )
-    outer_step = found.facts.outer_step
-    if notice := export_checkpoint(found, out):
+    if checkpoint is None:
+        outer_step, notices = export_newest(directory, found, out)
+    else:
+        notice = export_checkpoint(found, out)
+        outer_step, notices = found.facts.outer_step, [notice] if notice else []
+    for notice in notices:
         typer.echo(f"Warning: {notice}", err=True)
     typer.echo(f"Exported the model at step {outer_step} to {out}")
 

@@ -171,6 +171,11 @@ class Exchange:
                 raise self.fatal
             raise DiLoCoError(f"the exchange with the syncer failed: {self.fatal!r}") from self.fatal
 
+    @property
+    def bytes_sent(self) -> int:
+        """The size of all payloads that were sent while connected."""
+        return self._bytes_sent
+
     def queued_bytes(self) -> int:
         return self._link.queued_bytes()
 

@@ -13,6 +13,7 @@ from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import OtherRankError
 from hf_diloco.learner.agreement import Control, Plan
+from hf_diloco.learner.changing_state import StateWatcher
 from hf_diloco.learner.constants import adopt_constants
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.model.snapshots import Snapshot
@@ -32,12 +33,14 @@ class Follower(Rank):
         if self._follow() is Control.ABORT:
             return False
         adopt_constants({}, self._parameters, self._ranks)
+        self._state_watcher = StateWatcher(self._parameters, self._ranks)
         if json.loads(self._ranks.share(None)):
             self._begin_midway()
         return not self.interrupted
 
     def step(self, tokens: int, *, loss: float | None = None, steps: int = 1) -> bool:
         """Advance by one inner step and run the operations planned by rank 0. ``loss`` and ``steps`` are ignored."""
+        self._watch_state()
         self.clock.step()
         self._scaling.schedule = self.schedule.after(1)
         self._ranks.pins_payloads = self._parameters.is_on_accelerator
@@ -72,6 +75,7 @@ class Follower(Rank):
     def finish(self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None) -> bool:
         """Wait for the run to end, then receive the final global parameters from rank 0."""
         self._interrupted = interrupted
+        self._read_last_state()
         if self._follow() is Control.ABORT:
             return False
         self.restore()
@@ -96,6 +100,7 @@ class Follower(Rank):
         is_early_stop: bool = False,
     ) -> None:
         """Keep executing the operations planned by rank 0 until it has left the run."""
+        self._read_last_state()
         self._follow()
         self._wait_for_goodbye(evaluate)
 

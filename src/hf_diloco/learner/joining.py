@@ -278,12 +278,6 @@ def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
         exchange.send(ms.SupplyFile(name=name), payload)
 
 
-def send_statistics(exchange: Exchange, parameters: ModelParameters) -> None:
-    """Send the buffers that changed during training (e.g. batch norm statistics) to be saved in the final model."""
-    for name, tensor in parameters.statistics():
-        _send_tensor(exchange, ms.Statistic, name, tensor)
-
-
 def _send_tensor(
     exchange: Exchange | Upload,
     kind: Callable[..., ms.Message],

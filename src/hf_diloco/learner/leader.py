@@ -27,12 +27,13 @@ from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.base_offer import has_offer
+from hf_diloco.learner.changing_state import StateSender, StateWatcher
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.description import declares_same_data, frozen_of, traits_of
 from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
+from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.work_record import WorkRecord
@@ -146,8 +147,8 @@ class Leader(Rank):
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
-        # A checkpoint's buffers are newer than the initial ones that the run stores.
-        self._exchange.constants = ConstantsClient(parameters.shared_digests(with_buffers=not resumed_at))
+        self._exchange.constants = ConstantsClient.of_model(parameters, resumed_at)
+        self._state_sender = StateSender(self.learner_id, self._exchange, parameters)
         self._exchange.with_content_keys = with_content_keys
         self._overwrite_check = OverwriteCheck(parameters.trainable)
         self._join_timeout: JoinTimeout
@@ -181,7 +182,7 @@ class Leader(Rank):
         exchange.open()
         if self._until(self._joining) is Control.ABORT:
             return False
-        if names := list(exchange.constants.values):
+        if names := sorted(exchange.constants.differing):
             logger.warning(
                 "[learner %d] %d frozen parameters or buffers differ from the first learner's and take its values (the "
                 "first: %r). This is expected if they are initialized at random.",
@@ -190,6 +191,7 @@ class Leader(Rank):
                 names[0],
             )
         adopt_constants(exchange.constants.values, self._parameters, self._ranks)
+        self._state_watcher = StateWatcher(self._parameters, self._ranks, self._state_sender)
         begins_midway = bool(exchange.progress.started_at)
         self._ranks.share(json.dumps(begins_midway).encode())
         if begins_midway:
@@ -258,6 +260,7 @@ class Leader(Rank):
         progress = self._exchange.progress
         if seen := self._overwrite_check.after_step():
             exchange.do_later(partial(self._check_overwrite, seen))
+        self._watch_state()
         exchange.step(loss, self._scaling.learning_rate)
         self._scaling.schedule = self.schedule.after(1)
         control = Control.FAILED if exchange.fatal is not None else Control.STOP if self._is_over else Control.CONTINUE
@@ -486,6 +489,7 @@ class Leader(Rank):
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
+        self._read_last_state()
         self._flush()
         if self._until(self._waits_for_release) is Control.ABORT:
             return False
@@ -508,7 +512,7 @@ class Leader(Rank):
         for report in exchange.final_messages():
             is_uploading = exchange.queued_bytes() > 0
             send_files(exchange, self._changed_files)
-            send_statistics(exchange, self._parameters)
+            self._state_sender.send_last(has_finished=True)
             exchange.send(report, _EMPTY)  # stays ordered after the statistics
             if is_uploading:
                 # This copy overtakes a long upload, during which the syncer would take the learner for idle and end the
@@ -573,6 +577,7 @@ class Leader(Rank):
             evaluate: Evaluates the global model, if the syncer asks for that because the run is stopped.
             is_early_stop: Whether the script has ended the training. The run then does not wait for absent learners.
         """
+        self._read_last_state()
         self._flush()
         patience_seconds = self._plugin.drain_seconds if self._drain else math.inf
         drain = self._drain or Drain(self.learner_id, self._exchange, reason, preempted=preempted)
@@ -581,7 +586,7 @@ class Leader(Rank):
         is_hasty = not drain.is_complete and self._exchange.queued_bytes() > 0
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
-            send_statistics(self._exchange, self._parameters)
+            self._state_sender.send_last(has_finished=False)
         self._stay_if_asked(evaluate)
         goodbye = ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted, is_early_stop=is_early_stop)
         self._send_goodbye(goodbye, is_hasty=is_hasty)
@@ -620,4 +625,5 @@ class Leader(Rank):
     def close(self) -> None:
         """Close the connection and the process groups."""
         self._exchange.close()
+        self._state_sender.close()
         super().close()

@@ -18,6 +18,7 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.learner.agreement import Control, Plan, Ranks
+from hf_diloco.learner.changing_state import StateWatcher
 from hf_diloco.learner.step_scaling import StepScaling
 from hf_diloco.learner.warm_up import has_optimizer_state, warm_up
 from hf_diloco.model.parameters import ModelParameters
@@ -67,6 +68,7 @@ class Rank(ABC):
         self._scaling = StepScaling(optimizer)
         self._fragments: Sequence[Fragment] = ()
         self._welcome: ms.Welcome | None = None
+        self._state_watcher: StateWatcher | None = None  # after joining
         self._save_checked_at = 0  # global step
         self._interrupted: Callable[[], bool] = never
         self._was_interrupted = False
@@ -217,6 +219,7 @@ class Rank(ABC):
 
     def put_back(self) -> list[str]:
         """Revert any weight changes made since :meth:`restore`, and return the names of the changed local tensors."""
+        self._parameters.undo_rescaling()
         trainable = self._parameters.trainable.items()
         changed = [name for name, tensor in trainable if checksum(tensor) != self._checksums[name]]
         if self._ranks.any(bool(changed)):
@@ -243,6 +246,16 @@ class Rank(ABC):
             )
 
     # ------------------------------------------------------------------------------------------------ step boundaries
+
+    def _watch_state(self) -> None:
+        """Follow the buffers and frozen parameters after an inner step."""
+        if self._state_watcher is not None and self._welcome is not None:
+            self._state_watcher.step(self._welcome.sync_every)
+
+    def _read_last_state(self) -> None:
+        """Read the buffers and frozen parameters that training has changed, before finishing or leaving."""
+        if self._state_watcher is not None:
+            self._state_watcher.end()
 
     def _boundary(self, plan: Plan) -> Plan:
         """Synchronize the plan for this step across all ranks, then execute its operations."""

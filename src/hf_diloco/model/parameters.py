@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import math
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -31,6 +32,7 @@ from hf_diloco.model.regions import Region
 from hf_diloco.model.residuals import residual_names
 from hf_diloco.model.snapshots import Snapshot, Snapshots
 from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
+from hf_diloco.model.whole_reads import start_reading
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
 from hf_diloco.protocol.messages import DIGEST_PREFIX
 from hf_diloco.protocol.traits import FrozenTensor
@@ -62,7 +64,8 @@ class ModelParameters:
         self._model = _unwrapped(model)
         self._gathering = Gathering(group)
         self._fsdp_modules = [module for module in self._model.modules() if isinstance(module, FSDPModule)]
-        self._reshard()
+        self._rwkv_modules: list[Any] = [one for one in self._model.modules() if hasattr(type(one), "_rescale_layers")]
+        self._prepare_write()
         parameters = {_canonical(name): parameter for name, parameter in self._model.named_parameters()}
         copies = Copies(optimizer)
         stored = {name: _stored(name, parameter, self._gathering, copies) for name, parameter in parameters.items()}
@@ -87,13 +90,21 @@ class ModelParameters:
         self.frozen_tensors: dict[str, FrozenTensor] = {}  # on rank 0, by constants_digest()
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
-        self._buffers_at_start: dict[str, tuple[tuple[int, ...], bytes]] = {}  # shape and hash, by constants_digest()
         self._warn_of_low_precision()
 
-    def _reshard(self) -> None:
-        """Free unsharded FSDP2 parameters left after evaluation, so the next forward pass does not use stale values."""
+    def _prepare_write(self) -> None:
+        """Undo what an evaluation leaves behind. FSDP2 would reuse its unsharded parameters after they go stale."""
         for module in self._fsdp_modules:
             module.reshard()
+        self.undo_rescaling()
+
+    def undo_rescaling(self) -> None:
+        """Restore the weights that RWKV divides in place to evaluate. Its next evaluation divides them again."""
+        for module in self._rwkv_modules:
+            if getattr(module, "layers_are_rescaled", False):
+                was_training, module.training = module.training, True
+                module._rescale_layers()
+                module.training = was_training
 
     def check_frozen(self) -> None:
         """Raise ``UnsupportedError`` if a frozen parameter became trainable, since learners would diverge."""
@@ -114,6 +125,7 @@ class ModelParameters:
         background, so they must stay alive until then. On CUDA this does not block the host, but an fp32 copy of the
         local shard (plus one full tensor with DeepSpeed) stays in GPU memory until the transfer completes.
         """
+        self.undo_rescaling()
         tag = self._gathering.new_tag()
         rank = self._gathering.rank
         sizes = [rows.num_rows * region.row_size for _, rows, region in self._shipped(fragment, rank)]
@@ -175,7 +187,7 @@ class ModelParameters:
     def reset_(self, fragment: Fragment, value: Tensor) -> None:
         """Set the weights, and the optimizer's copies of them, to ``value``."""
         with torch.no_grad():
-            self._reshard()
+            self._prepare_write()
             for stored, rows, part in self._held(fragment, value):
                 stored.reset(rows, stored.held.select(upload(part, stored.tensor.device)))
 
@@ -228,7 +240,7 @@ class ModelParameters:
 
     def _changing(self, fragment: Fragment, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield ``(weights, values)`` pairs for updating the local rows of a fragment in place from ``flat``."""
-        self._reshard()
+        self._prepare_write()
         for stored, rows, part in self._held(fragment, flat):
             with stored.changing(rows) as live:
                 yield live, stored.held.select(upload(part, live.device))  # selecting on the host would copy
@@ -249,37 +261,39 @@ class ModelParameters:
         """Return the names of the saved buffers that are running statistics, such as those of batch norm."""
         return frozenset(name for name, _, is_running in self._saved_constants() if is_running)
 
-    def load_buffers(self, content: bytes) -> None:
-        """Load the model's buffers from the bytes of a safetensors file, so that they match the exported model."""
-        values = load(content) if content else {}
-        for name, buffer in self._model.named_buffers():
-            value = values.get(_canonical(name))
-            if value is not None and value.shape == buffer.shape:
-                buffer.data.copy_(value)
+    def saved_names(self) -> set[str]:
+        """Return the names of the frozen parameters and buffers that the run stores."""
+        return {name for name, _, _ in self._saved_constants()}
 
-    def statistics(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the running statistics and any other persistent buffers that have changed during training.
+    def buffer_names(self) -> set[str]:
+        """Return the names of the buffers that the run stores."""
+        return self.saved_names() - self._frozen.keys()
 
-        Buffers that cannot be averaged are skipped with a warning. It is safe to call this on rank 0 only.
-        """
-        unusable = []
+    def constant_tensors(self) -> dict[str, Stored]:
+        """Return all frozen parameters and persistent buffers that the model has now, without reading them."""
+        self.undo_rescaling()
+        return {name: stored for name, stored, _ in self._constants()}
+
+    def read_constants(self, tensors: Mapping[str, Stored]) -> Callable[[], dict[str, Tensor]]:
+        """Take a snapshot of some :meth:`constant_tensors`, like :meth:`read`. Only rank 0 calls the result."""
+        return start_reading(tensors, self._gathering, self._snapshots)
+
+    def changed_buffers(self) -> set[str]:
+        """Return the saved buffers that differ in any value from when they were loaded. Only rank 0 finds them."""
+        changed = set()
         for name, stored, is_running in self._saved_constants():
-            whole = None if name in self._frozen else stored.whole()
-            if whole is None:
-                continue
-            shape, hashed = self._buffers_at_start.get(name, (None, b""))
-            if not is_running and hashed == hash_tensor(whole, stored.shape):
-                continue
-            if bool(torch.isfinite(whole).all()) and (is_running or shape == stored.shape):
-                yield name, whole
-            else:
-                unusable.append(name)
-        if unusable:
-            warnings.warn(
-                f"{len(unusable)} buffers hold NaN or infinite values, changed shape or were added during training "
-                f"(first: {unusable[0]!r}). This learner's copies are left out of the final model.",
-                DiLoCoWarning,
-                stacklevel=3,
+            whole = None if is_running or name in self._frozen else self._to_hash(stored)
+            if whole is not None and hash_tensor(whole, stored.shape).hex() != self._shared_digests.get(name):
+                changed.add(name)
+        return changed
+
+    def load_buffers(self, content: bytes) -> None:
+        """Load the exported model's changed buffers and frozen parameters from the bytes of a safetensors file."""
+        if content:
+            shapes = {name: stored.shape for name, stored, _ in self._constants()}
+            values = load(content)
+            self.load_constants(
+                (name, values[name]) for name in sorted(values) if values[name].shape == shapes.get(name)
             )
 
     def _saved_constants(self) -> Iterator[tuple[str, Stored, bool]]:
@@ -298,14 +312,12 @@ class ModelParameters:
         """
         digest = hashlib.blake2b(digest_size=16)
         earlier = digest.copy()
-        shared = {name for name, _, _ in self._saved_constants()}
+        shared = self.saved_names()
         for name, stored, is_running in self._constants():
             whole = None if is_running else self._to_hash(stored)
             if whole is None:
                 continue
             hashed = hash_tensor(whole, stored.shape, is_legacy=is_legacy)
-            if name not in self._frozen and not is_legacy:
-                self._buffers_at_start[name] = stored.shape, hashed
             identity = hashed
             if name in shared and not is_legacy:
                 self._shared_digests[name] = hashed.hex()
@@ -321,20 +333,20 @@ class ModelParameters:
             return ""
         return digest.hexdigest() if is_legacy else DIGEST_PREFIX + digest.hexdigest()
 
-    def shared_digests(self, *, with_buffers: bool = True) -> dict[str, str]:
+    def shared_digests(self) -> dict[str, str]:
         """Return the hash of each frozen tensor that the syncer stores. Call :meth:`constants_digest` first."""
-        return {name: one for name, one in self._shared_digests.items() if with_buffers or name in self._frozen}
+        return dict(self._shared_digests)
 
     def load_constants(self, values: Iterable[tuple[str, Tensor]]) -> None:
         """Overwrite frozen parameters and buffers by name. All ranks must pass the same unsharded tensors."""
-        self._reshard()
-        constants = {name: stored for name, stored, _ in self._constants()}
+        self._prepare_write()
+        constants = self.constant_tensors()
         for name, value in values:
             with torch.no_grad():
                 constants[name].load(value)
-            if name in self._buffers_at_start:
-                shape = constants[name].shape
-                self._buffers_at_start[name] = shape, hash_tensor(value.to(constants[name].tensor.dtype), shape)
+            if name in self._shared_digests and name not in self._frozen:
+                loaded = value.to(constants[name].tensor.dtype)
+                self._shared_digests[name] = hash_tensor(loaded, constants[name].shape).hex()
 
     def _to_hash(self, stored: Stored) -> Tensor | None:
         if isinstance(stored, WholeTensor) and type(stored.tensor) in (Tensor, nn.Parameter):
@@ -343,7 +355,12 @@ class ModelParameters:
 
     def _constants(self) -> list[tuple[str, Stored, bool]]:
         """Return ``(name, tensor, is_running_stat)`` for frozen parameters and persistent buffers, in name order."""
-        found: list[tuple[str, Stored, bool]] = [(name, stored, False) for name, stored in self._frozen.items()]
+        found: list[tuple[str, Stored, bool]] = []
+        current = {_canonical(name): one for name, one in self._model.named_parameters()} if self._frozen else {}
+        for name, stored in self._frozen.items():
+            # A script may assign a new parameter instead of updating the old one.
+            is_replaced = isinstance(stored, WholeTensor) and current.get(name, stored.tensor) is not stored.tensor
+            found.append((name, _stored(name, current[name], self._gathering) if is_replaced else stored, False))
         seen: set[int] = set()
         for prefix, module in self._model.named_modules():
             for name, buffer in module.named_buffers(recurse=False):

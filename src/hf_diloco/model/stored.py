@@ -96,6 +96,10 @@ class Stored(ABC):
         live = self.rows(rows)
         return torch.equal(live, values.to(live.device).to(live.dtype))
 
+    def held_values(self) -> Tensor:
+        """Return the part :attr:`held` of a frozen tensor or buffer on its device, possibly as a view."""
+        return local_shard(self.tensor).detach()
+
     @abstractmethod
     def whole(self) -> Tensor | None:
         """Return a CPU copy of the whole tensor on rank 0, and None on other ranks."""
@@ -182,16 +186,29 @@ class ShardedTensor(Stored):
                 self._gathering.receive(shard, rank, tag)
             else:
                 shard.copy_(self._local())
-            parts = torch.split(shard, [end - start for start, end in region.rows])
-            for span, values in zip(region.rows, parts, strict=True):
-                region.place(rows_of(whole, Rows(*span)), values)
+            place_shard(whole, region, shard)
         return whole
+
+
+def place_shard(whole: Tensor, region: Region, shard: Tensor) -> None:
+    """Copy the values of a region to their places in the whole tensor."""
+    if shard.numel() == whole.numel():
+        whole.copy_(shard.view(whole.shape))
+        return
+    parts = torch.split(shard, [end - start for start, end in region.rows])
+    for span, values in zip(region.rows, parts, strict=True):
+        region.place(rows_of(whole, Rows(*span)), values)
+
+
+def local_shard(tensor: Tensor) -> Tensor:
+    """Return the values that this rank stores of a tensor, which may be a DTensor or partitioned by ZeRO-3."""
+    held: Tensor = getattr(tensor, "ds_tensor", tensor)
+    return held.to_local() if isinstance(held, DTensor) else held
 
 
 def checksum(tensor: Any) -> int:
     """Compute a cheap checksum of the local shard of a tensor by summing its values reinterpreted as integers."""
-    held = getattr(tensor, "ds_tensor", tensor)  # the ZeRO-3 partition
-    held = held.to_local() if isinstance(held, DTensor) else held
+    held = local_shard(tensor)
     bits = held.detach().view(_INTEGERS[held.element_size()]).reshape(-1)
     return int(sum(part.sum() for part in torch.split(bits, _SUM_CHUNK_SIZE)))
 

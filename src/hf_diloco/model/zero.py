@@ -90,6 +90,12 @@ class ZeroTensor(Stored):
         with GatheredParameters([self.tensor], modifier_rank=0):
             self.tensor.copy_(whole)
 
+    def held_values(self) -> Tensor:
+        from deepspeed.runtime.zero import GatheredParameters
+
+        with GatheredParameters([self.tensor]):
+            return torch.clone(self.tensor.detach())
+
     def whole(self) -> Tensor | None:
         from deepspeed.runtime.zero import GatheredParameters
 

@@ -211,18 +211,17 @@ class SupplyConstant:
     name: str
     dtype: str  # This is a name such as "float32".
     shape: tuple[int, ...]
-    is_running: bool = False  # The tensor is a batch norm statistic, which changes during training.
+    is_running: bool = False  # The tensor changes during training, as a batch norm statistic does.
     is_bf16: bool = False  # The payload is bf16, which holds these fp32 values exactly.
     is_omitted: bool = False  # The payload leaves out the values that the syncer has.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Statistic:
-    """Uploads the raw bytes of a buffer that changed during training. Sent when a learner finishes or leaves."""
+    """Uploads buffers and frozen parameters that training has changed. The payload is in safetensors format."""
 
-    name: str
-    dtype: str  # This is a name such as "float32".
-    shape: tuple[int, ...]
+    occasion: Literal["training", "leaving", "finished"] = "training"
+    oversized: tuple[str, ...] = ()  # These tensors change, but are too large to be sent during training.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -329,10 +328,13 @@ class NeedFull:
 class NeedConstants:
     """Requests the frozen tensors that differ between the learner and the syncer.
 
-    The syncer replies with one ``SupplyConstant`` message per tensor, followed by ``Supplied``.
+    The syncer replies with one ``SupplyConstant`` message per tensor, followed by ``Supplied``. A running statistic has
+    an empty hash, and is sent if training has changed it.
     """
 
     digests: tuple[tuple[str, str], ...]  # Each constant that the learner would replace has its name and hash here.
+    resumed_at: int = 0  # The learner keeps the state from its checkpoint of this step, unless the run's is newer.
+    buffers: tuple[str, ...] = ()  # These count as such state even if the syncer has not seen them change.
 
 
 @dataclass(frozen=True, kw_only=True)

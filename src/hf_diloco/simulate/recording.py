@@ -88,6 +88,7 @@ class LearnerProcess:
     operations: list[SpooledQueue[Cut | Arrival]]  # per fragment: each version, then the updates that are based on it
     data: SpooledQueue[tuple[Allotment, ...]]  # by record number
     schedules: SpooledQueue[tuple[Schedule, int]]  # each with the step at which it took effect
+    states: SpooledQueue[events.StateSent]  # one for each connection on which it asked for them
     last_arrivals: dict[int, Arrival] = field(default_factory=dict)  # by fragment
     loaded_digests: dict[int, str] = field(default_factory=dict)  # by fragment; see `events.Loaded`
     resets: deque[int] = field(default_factory=deque)  # the steps at which it reloaded the global parameters
@@ -141,6 +142,7 @@ class Recording:
             events.Begin: self._on_begin,
             events.Applied: self._on_applied,
             events.Loaded: self._on_loaded,
+            events.StateSent: self._on_state_sent,
             events.Reset: self._on_reset,
             events.Scheduled: self._on_scheduled,
             events.Round: self._on_round,
@@ -235,7 +237,8 @@ class Recording:
             operations = [self._spool.queue(Cut | Arrival) for _ in range(self.config.num_fragments)]
             data = self._spool.queue(tuple[Allotment, ...])
             schedules = self._spool.queue(tuple[Schedule, int])
-            process = LearnerProcess(event.learner_id, event.incarnation, operations, data, schedules)
+            states = self._spool.queue(events.StateSent)
+            process = LearnerProcess(event.learner_id, event.incarnation, operations, data, schedules, states)
             self._by_incarnation[process.incarnation] = process
             self.processes.setdefault(process.learner_id, []).append(process)
         # applied just before a disconnect, and never reported
@@ -271,6 +274,9 @@ class Recording:
         if not self.is_simulated and event.digest != initial_digests[event.fragment_index]:
             self.processes[event.learner_id][-1].loaded_digests[event.fragment_index] = event.digest
             self.loaded_digests.add(event.digest)
+
+    def _on_state_sent(self, number: int, event: events.StateSent) -> None:
+        self.processes[event.learner_id][-1].states.put((number, 0, 0), event)
 
     def _on_reset(self, number: int, event: events.Reset) -> None:
         self.processes[event.learner_id][-1].resets.append(event.at_step)

@@ -7,6 +7,7 @@ verified against its recorded digest.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -14,6 +15,7 @@ from functools import cached_property
 from typing import Protocol
 
 import torch
+from safetensors.torch import load
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
@@ -33,8 +35,11 @@ from hf_diloco.storage.global_model.starting_points import as_loaded
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.run_spec import RunSpec, layout_of
 from hf_diloco.syncer.learners.admission import rejection_reason
+from hf_diloco.syncer.learners.constants import constant_message
 from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.shards.transfer import IN_ORDER
+
+logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.5
 _CLOSE_DRAIN_SECONDS = 5.0
@@ -134,11 +139,12 @@ class Replay:
                 elif event is None:
                     self._check_progress()
             self.state.reset_to_published()
-            self.initial_model.average_buffers(
-                {learner_id: learner.tokens for learner_id, learner in self._learners.items()}
-            )
+            self.initial_model.average_buffers(self._tokens_by_learner())
         finally:
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
+
+    def _tokens_by_learner(self) -> dict[int, int]:
+        return {learner_id: learner.tokens for learner_id, learner in self._learners.items()}
 
     def _on_message(self, learner: _Learner, message: ms.Message, payload: Tensor | None) -> None:
         if isinstance(message, ms.Alive):
@@ -163,7 +169,9 @@ class Replay:
             learner.requested.remove(_SCHEDULE)
             learner.recorded.schedules.popleft()
         elif isinstance(message, ms.Statistic):
-            self.initial_model.take_statistic(learner.learner_id, message, payload)
+            self.initial_model.take_statistic(learner.learner_id, message, payload, self._tokens_by_learner())
+        elif isinstance(message, ms.NeedConstants):
+            self._send_state(learner)
         elif isinstance(message, ms.Goodbye):
             learner.is_done = True
         elif self.initial_model.take(message, payload, self.state):
@@ -198,10 +206,25 @@ class Replay:
         learner.requested.clear()  # requests in flight were lost with the previous connection
         welcome = run_spec.welcome(self._recording.incarnation, learner.recorded.begins_at or 0, plan)
         welcome = replace(welcome, syncer_shards=1, probe_bytes=0)  # the replay owns all fragments itself
+        welcome = replace(welcome, shares_constants=learner.recorded.states.first is not None)
         self._send(learner, welcome)
         learner.welcome = replace(welcome, data=learner.recorded.data_plan)
         if learner.recorded is self._recording.initializer and not self.initial_model.complete:
             self._send(learner, ms.SendValues())
+
+    def _send_state(self, learner: _Learner) -> None:
+        """Send the changed buffers and frozen parameters that the recorded process started from."""
+        for state in learner.recorded.states:
+            if state.num_omitted:
+                logger.warning(
+                    "Learner %d started from %d changed buffers or frozen parameters that were too large for the tape. "
+                    "It keeps its own, so the replay diverges if they affect training.",
+                    learner.learner_id,
+                    state.num_omitted,
+                )
+            for name, value in load(state.content).items():
+                self._send(learner, *constant_message(name, value, has_changed=True))
+        self._send(learner, ms.Supplied())
 
     def _check_initial(self) -> None:
         line, digests = self._recording.initial

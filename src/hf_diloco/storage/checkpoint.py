@@ -4,6 +4,7 @@ Each checkpoint is a directory with a name such as ``step-00000123`` and the fol
 
     fragment-0000.safetensors ...  one file for each group of tensors
     constants.safetensors          frozen parameters and buffers
+    changed.safetensors            the current values of those that training has changed, if any
     files/config.json ...          configuration and tokenizer files
     checkpoint.json                outer step, metadata, and the size and SHA-256 of each file (written last)
 """

@@ -165,6 +165,23 @@ class Loaded(Event, kw_only=True, tag="loaded"):
     digest: str
 
 
+class State(Event, kw_only=True, tag="state"):
+    """Records a new average of the buffers and frozen parameters that training changes."""
+
+    outer_step: int
+    journal: tuple[str, int]  # file name and offset
+    num_bytes: int
+    digest: str
+
+
+class StateSent(Event, kw_only=True, tag="state_sent"):
+    """Records the changed buffers and frozen parameters that a new learner process starts from, for a replay."""
+
+    learner_id: int
+    content: bytes  # in safetensors format
+    num_omitted: int = 0  # tensors that were too large for the tape
+
+
 class DataJoin(Event, kw_only=True, tag="data_join"):
     """Records that a learner joined with data distribution enabled."""
 

@@ -58,6 +58,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import upgrade_metadata
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import Evaluation, Workload
+from hf_diloco.storage.state_journal import read_states
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
 
@@ -93,6 +94,7 @@ class Facts:
     global_step: int = 0  # the clock, which is ahead of ``outer_step`` if the last rounds had nothing to merge
     lost_until: int = 0  # the step of the newest merge that a recovery has lost, which a learner may still hold
     missed_stop: list[int] = field(default_factory=list)  # learners that may have trained on after `hf-diloco stop`
+    changed_at: dict[str, int] = field(default_factory=dict)  # see `InitialModel`
 
 
 def save_run(
@@ -116,11 +118,14 @@ def save_run(
         "fingerprint": run_spec.layout.fingerprint, "facts": msgspec.to_builtins(facts), "fragments": described,
     }  # fmt: skip
     num_bytes = sum(tensor.numel() * tensor.element_size() for tensor in initial_model.constants.values())
-    linked = earlier if num_bytes >= _LINK_FROM_BYTES and not initial_model.has_new_buffers else None
+    linked = earlier if num_bytes >= _LINK_FROM_BYTES else None
 
     def groups() -> Generator[tuple[str, Mapping[str, Tensor] | Path]]:
         if linked is None:
             yield "constants", initial_model.constants
+        if initial_model.has_new_buffers:
+            meta["has_changed_constants"] = True
+            yield "changed", initial_model.changed
         infos: dict[int, FragmentInfo] = {}
         yield from owned_groups(state, infos)
         others = remote()
@@ -208,7 +213,23 @@ class SavedRun:
     @property
     def constants(self) -> dict[str, Tensor]:
         """Frozen parameters and persistent buffers by name."""
-        return self.checkpoint.load("constants")
+        return self.checkpoint.load("constants") | self._changed_constants()
+
+    def _changed_constants(self) -> dict[str, Tensor]:
+        return self.checkpoint.load("changed") if "changed" in self.constant_files() else {}
+
+    def constant_files(self) -> dict[str, Path]:
+        """Return the files of the frozen parameters and buffers, by the name of their group."""
+        groups = ["constants", "changed"] if self.checkpoint.meta.get("has_changed_constants") else ["constants"]
+        return {group: self.checkpoint.path / f"{group}.safetensors" for group in groups}
+
+    def restore_constants(self, model: InitialModel, history: History, journal: Path) -> None:
+        """Load the files, frozen parameters and buffers into ``model``, with the later changes in the journal."""
+        model.restore(self.checkpoint.load("constants"), self.checkpoint.files, self.facts.running_statistics)
+        model.update(self._changed_constants(), self.facts.outer_step)
+        model.changed_at.update(self.facts.changed_at)
+        for values, outer_step in read_states(journal, history.states):
+            model.update(values, outer_step)
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the global parameters of this checkpoint, keyed by parameter name."""
@@ -376,6 +397,7 @@ class History:
     lost_until: int = 0  # see Facts
     resumed_joins: list[events.Join] = field(default_factory=list)  # those that reported the tokens of a checkpoint
     training: events.Training | None = None  # the latest
+    states: list[events.State] = field(default_factory=list)
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -398,6 +420,8 @@ class History:
                 case events.Round():
                     self.merges.append(event)
                     self.started = True
+                case events.State():
+                    self.states.append(event)
                 case events.Training():
                     self.training = event
                 case events.Evaluation():
@@ -419,6 +443,7 @@ class History:
             if fork.kind == "rollback" and fork.incarnation == self.incarnation:
                 self.known_learners, self.gone_learners = set(), set()
                 self.evaluations = [one for one in self.evaluations if one.outer_step <= fork.outer_step]
+                self.states = [one for one in self.states if one.outer_step <= fork.outer_step]
                 self.final = self.finished = False
         if ancestry.first_incarnation >= self.ancestry.first_incarnation:
             self.ancestry = ancestry

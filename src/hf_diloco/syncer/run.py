@@ -37,6 +37,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, SavedRun, read_history
 from hf_diloco.storage.saver import Saver
+from hf_diloco.storage.state_journal import write_state
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
@@ -97,7 +98,7 @@ class RunCoordinator:
         self.initial_model = InitialModel()
         self._supplier_id = run_spec.learner_id  # or a learner with the same weights and a faster link
         self._base_fetch: BaseFetch | None = None
-        self._constants = ConstantsService(self.initial_model, links)
+        self._constants = ConstantsService(self.initial_model, links, tape)
         self.saved = False
         self.num_restarts = resumption.num_restarts  # of the syncer, after it died
         self.ancestry = resumption.history.ancestry
@@ -110,7 +111,7 @@ class RunCoordinator:
         self._tape = tape
         self._directory = run_directory
         self._lost_until = 0  # step of the last merge that could not be restored
-        journal = journal or Journal(run_directory.journal, tape, overlap=True)
+        self._journal = journal = journal or Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command
@@ -146,7 +147,7 @@ class RunCoordinator:
         confirm = partial(resumption.confirm, self._tape)
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation, confirm)
         self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
-        self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
+        saved.restore_constants(self.initial_model, history, directory.journal)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):
             merges = read_history(directory.tape).merges
@@ -347,7 +348,7 @@ class RunCoordinator:
                     self._preemptions[learner_id] = reason
                 self._handle(learner_id, message)
             case ms.Statistic():
-                self.initial_model.take_statistic(learner_id, message, payload)
+                self._on_statistic(learner_id, message, payload)
             case ms.Goodbye():
                 self.initial_model.on_leave(learner_id)
                 self.ledger.account(learner_id).has_ended = True
@@ -365,6 +366,17 @@ class RunCoordinator:
         self._handle(learner_id, message)
         self._perform(self.progress.review(learner_id, message))
         self.evaluations.request_if_due(self.outer_step)
+
+    def _on_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
+        is_suspect = message.occasion == "training" and self._updates.detector.is_on_probation(learner_id)
+        if is_suspect or self.saved or not self.initial_model.complete:
+            return
+        tokens = self._tokens_by_learner()
+        if averages := self.initial_model.take_statistic(learner_id, message, payload, tokens, self.outer_step):
+            write_state(self._journal, self._tape, averages, self.outer_step)
+
+    def _tokens_by_learner(self) -> dict[int, int]:
+        return {learner_id: account.tokens_trained for learner_id, account in self.ledger.accounts.items()}
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         if not self.initial_model.complete and learner_id != self._supplier_id:
@@ -580,6 +592,7 @@ class RunCoordinator:
             tape_bytes=self._tape.size_bytes,
             final=self.rounds.phase is RunPhase.SAVING,
             running_statistics=sorted(self.initial_model.running),
+            changed_at=dict(self.initial_model.changed_at),
             norms=self._updates.detector.norms,
             evaluations=list(self.ledger.evaluations),
             bytes_received=self.ledger.bytes_received,
@@ -612,8 +625,7 @@ class RunCoordinator:
             self.progress.tell_latecomers()
             self.data.warn_if_unread()
         self.overlap.measure()
-        tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}
-        if warning := self.initial_model.average_buffers(tokens):
+        if warning := self.initial_model.average_buffers(self._tokens_by_learner(), self.outer_step):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
         warn_if_unrepaired(self.rounds, self._directory, self._tape)  # after old checkpoints are deleted

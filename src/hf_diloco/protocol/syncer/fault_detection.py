@@ -299,7 +299,8 @@ class FaultDetector:
 
     def is_on_probation(self, learner_id: int) -> bool:
         """Return whether a learner was reset, and is only rejected until one of its updates has proved normal."""
-        record = self._records[learner_id]
+        if (record := self._records.get(learner_id)) is None:
+            return False
         return record.reset_at is not None and not record.num_normal and not record.losses.trial
 
     def classify(

@@ -1,4 +1,4 @@
-"""Receives the initial model from the first learner, and averages its buffers at the end of the run."""
+"""Receives the initial model from the first learner, and updates its buffers and frozen parameters as they change."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import torch
-from safetensors.torch import save
 from torch import Tensor
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import decode
+from hf_diloco.algorithm.state_average import StateAverage
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.packing import is_finite, pack_tensors, unpack_tensors
+from hf_diloco.core.state_limits import MAX_RETURNED_BYTES, smallest_within
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage.checkpoint import check_plain_name
@@ -57,12 +59,18 @@ class InitialModel:
         self.base: dict[str, MappedTensor] = {}  # by name, the tensors that the upload may omit
         self.constants: dict[str, Tensor] = {}
         self.files: dict[str, bytes] = {}
-        self.has_new_buffers = False  # the constants differ from those of earlier checkpoints
+        self.changed: dict[str, Tensor] = {}  # the constants that training has changed
+        self.changed_at: dict[str, int] = {}  # the step of each such value, or 0 if no learner has sent one yet
         self.running: set[str] = set()  # running statistics that still have their initial values
-        self._statistics: dict[int, dict[str, Tensor]] = {}  # from learners that finished
-        self._early_statistics: dict[int, dict[str, Tensor]] = {}  # from learners that left early
+        self._average = StateAverage()
+        self._oversized_sources: dict[str, tuple[bool, int]] = {}  # whether the sender had finished, and its tokens
         self.final_buffers: Tensor | None = None  # the averaged buffers in safetensors format, for the learners
         self._fragments: set[int] = set()
+
+    @property
+    def has_new_buffers(self) -> bool:
+        """Whether training has changed any of the constants."""
+        return bool(self.changed)
 
     def restore(self, constants: dict[str, Tensor], files: dict[str, bytes], running: Iterable[str]) -> None:
         self.constants = constants
@@ -99,49 +107,79 @@ class InitialModel:
             self.complete = True
         return self.complete
 
-    def take_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
-        """Store the final value of a learner's buffer. Raise ``MessageError`` if the buffer is unknown or invalid."""
+    def take_statistic(
+        self,
+        learner_id: int,
+        message: ms.Statistic,
+        payload: Tensor | None,
+        tokens: Mapping[int, int],
+        outer_step: int = 0,
+    ) -> dict[str, Tensor]:
+        """Store a learner's changed tensors, and return the averages that they have renewed, if any.
+
+        A copy of an oversized tensor for each learner may not fit in memory. So it is not averaged, but taken from the
+        learner with the most ``tokens``.
+
+        Raises:
+            MessageError: A tensor is unknown or invalid. Nothing is stored then.
+        """
         if payload is None:
             raise MessageError("Statistic needs a payload")
-        value = _tensor(message, payload)
-        ours = self.constants.get(message.name)
+        values = {name: self._checked(name, value) for name, value in unpack_tensors(payload).items()}
+        has_finished = message.occasion == "finished"
+        source = has_finished, tokens.get(learner_id, 0)
+        for name in self.constants.keys() & message.oversized:
+            self.changed_at.setdefault(name, 0)
+            value = values.pop(name, None)
+            if value is not None and source >= self._oversized_sources.get(name, source):
+                self._oversized_sources[name] = source
+                self.update({name: value}, outer_step)
+        is_due = self._average.add(learner_id, values, has_finished=has_finished)
+        if not is_due and message.occasion != "leaving":
+            return {}
+        averages = self._average.average(values, tokens)
+        self.update(averages, outer_step)
+        return averages
+
+    def _checked(self, name: str, value: Tensor) -> Tensor:
+        ours = self.constants.get(name)
         if ours is not None and ours.is_floating_point() and value.is_floating_point():
             value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another dtype
         if ours is None or (ours.dtype, ours.shape) != (value.dtype, value.shape):
-            raise MessageError(f"{message.name[:80]!r} is not a buffer of this model, or has another dtype or shape")
-        if not bool(torch.isfinite(value).all()):
-            raise MessageError(f"the buffer {message.name!r} holds NaN or infinite values")
-        self._statistics.setdefault(learner_id, {})[message.name] = value
+            raise MessageError(f"{name[:80]!r} is not a buffer of this model, or has another dtype or shape")
+        if not is_finite(value):
+            raise MessageError(f"the buffer {name!r} holds NaN or infinite values")
+        return value
+
+    def update(self, values: Mapping[str, Tensor], outer_step: int) -> None:
+        """Replace some constants with their values at a step."""
+        # A checkpoint may be reading the old dicts.
+        self.constants = {**self.constants, **values}
+        self.changed = {**self.changed, **values}
+        self.changed_at.update(dict.fromkeys(values, outer_step))
+        self.running -= values.keys()
 
     def on_leave(self, learner_id: int) -> None:
-        """Keep the buffers of a learner that leaves early, to be used if no other learner sends final values."""
-        if learner_id in self._statistics:
-            self._early_statistics[learner_id] = self._statistics.pop(learner_id)
+        """Use the values of a learner that leaves early in the final model only if no other learner finishes."""
+        self._average.on_leave(learner_id)
 
-    def average_buffers(self, tokens: Mapping[int, int]) -> str | None:
-        """Average the learners' floating-point buffers, weighted by token count.
+    def average_buffers(self, tokens: Mapping[int, int], outer_step: int = 0) -> str | None:
+        """Compute the final values of the changed tensors.
 
-        Integer buffers are copied from the learner with the lowest ID. Returns a warning message if training took
-        place but no learner sent its running statistics.
+        Returns a warning message if training took place but no learner sent its running statistics.
         """
-        sent: set[str] = set()
-        for learners in (self._statistics, self._early_statistics):
-            for name in {name for values in learners.values() for name in values} - sent:
-                held = {who: values[name] for who, values in sorted(learners.items()) if name in values}
-                self.constants[name], self.has_new_buffers = _average(held, tokens), True
-                sent.add(name)
-        if sent:
-            content = save({name: self.constants[name] for name in sent})
-            self.final_buffers = torch.frombuffer(bytearray(content), dtype=torch.uint8)
-        self.running -= sent  # a resumed syncer need not warn about them
+        names = self._average.names - self._oversized_sources.keys()
+        self.update(self._average.average(names, tokens, is_final=True), outer_step)
+        sizes = {name: value.nbytes for name, value in self.changed.items()}
+        if returned := smallest_within(sizes, MAX_RETURNED_BYTES):
+            self.final_buffers = pack_tensors({name: self.changed[name] for name in returned})
         if not self.running or not any(tokens.values()):
             return None
         names = sorted(self.running)
         named = ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
         return (
             f"No learner sent its running statistics ({named}), so the saved model has their initial values and is "
-            "inaccurate in eval mode. Learners send them when they finish or receive SIGTERM, but not when they are "
-            "killed. Run forward passes in train mode to recompute them."
+            "inaccurate in eval mode if training has changed them. Run forward passes in train mode to recompute them."
         )
 
     def _take_file(self, name: str, payload: Tensor) -> None:
@@ -195,28 +233,18 @@ class InitialModel:
         return self.base[name]
 
 
-def _dtype(message: ms.SupplyConstant | ms.Statistic) -> torch.dtype:
+def _dtype(message: ms.SupplyConstant) -> torch.dtype:
     dtype = getattr(torch, message.dtype, None)
     if not isinstance(dtype, torch.dtype) or any(size < 0 for size in message.shape):
         raise MessageError(f"constant {message.name!r} has unknown dtype {message.dtype!r} or shape {message.shape}")
     return dtype
 
 
-def _tensor(message: ms.SupplyConstant | ms.Statistic, payload: Tensor) -> Tensor:
+def _tensor(message: ms.SupplyConstant, payload: Tensor) -> Tensor:
     dtype = _dtype(message)
     count = torch.Size(message.shape).numel()
-    if isinstance(message, ms.SupplyConstant) and message.is_bf16:
+    if message.is_bf16:
         return decode(payload, "bf16", message.shape).to(dtype)
     if payload.numel() != count * dtype.itemsize:
         raise MessageError(f"constant {message.name!r} has {payload.numel()} bytes, not {count * dtype.itemsize}")
     return payload.clone().view(dtype).view(message.shape) if count else torch.empty(message.shape, dtype=dtype)
-
-
-def _average(held: Mapping[int, Tensor], tokens: Mapping[int, int]) -> Tensor:
-    first = next(iter(held.values()))
-    if not first.is_floating_point():
-        return first
-    weights = torch.tensor([max(tokens.get(who, 0), 1) for who in held], dtype=torch.float64)
-    stacked = torch.stack([value.double() for value in held.values()])
-    average: Tensor = torch.tensordot(weights / weights.sum(), stacked, dims=1)
-    return average.to(first.dtype)

@@ -69,6 +69,25 @@ def published_tensors(layout: FragmentLayout, published: Sequence[Tensor]) -> di
     return dict(PublishedTensors(layout, published.__getitem__))
 
 
+def apply_journaled(
+    arithmetic: Arithmetic, published: Tensor, difference: Tensor, expected: str, out: Tensor
+) -> str | None:
+    """Write the sum of a fragment and a difference from the journal to ``out``.
+
+    Returns the wire format that gives the digest ``expected``, which the journal does not store, or None if none does.
+    """
+    for wire_format in WIRE_FORMATS:
+        if encoded_size(len(published), wire_format) != len(difference):
+            continue
+        try:
+            found = arithmetic.advance(published, Encoded(difference, wire_format, len(published)), None, out, None)
+        except MessageError:
+            continue
+        if found == expected:
+            return wire_format
+    return None
+
+
 @renamed(settle="reset_to_published")
 class GlobalState:
     """Stores the global parameters and outer momentum of every fragment as flat fp32 CPU tensors.
@@ -416,21 +435,14 @@ class GlobalState:
         unchanged if the difference is damaged, so that the digest of the result does not match ``expected``.
         """
         published, value = self.published[fragment_index], self.values[fragment_index]
-        for wire_format in WIRE_FORMATS:  # the journal does not store it
-            if encoded_size(len(published), wire_format) != len(difference):
-                continue
-            encoded = Encoded(difference, wire_format, len(published))
-            try:
-                found = self.arithmetic.advance(published, encoded, None, value, None)
-            except MessageError:
-                continue
-            if found == expected:
-                published.copy_(value)
-                self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
-                self.note_merge(fragment_index, FragmentInfo(version, expected, dict(updates)))
-                return True
-        value.copy_(published)
-        return False
+        wire_format = apply_journaled(self.arithmetic, published, difference, expected, value)
+        if wire_format is None:
+            value.copy_(published)
+            return False
+        published.copy_(value)
+        self.differences[fragment_index].add(self.versions[fragment_index], difference, wire_format)
+        self.note_merge(fragment_index, FragmentInfo(version, expected, dict(updates)))
+        return True
 
     def stamp(self, fragment_index: int, incarnation: int) -> None:
         """Update a fragment's version after a syncer restart. Up-to-date learners need not download it again."""

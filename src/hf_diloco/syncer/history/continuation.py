@@ -57,6 +57,14 @@ class _Progress:
         return replace(self._saved, facts=self.ledger.stored_in(facts))
 
 
+def with_merges(saved: SavedRun, history: History, tape: Path, merges: Sequence[events.Round]) -> SavedRun:
+    """Return a checkpoint whose step, accounts and data include later ``merges``. Its weights do not."""
+    counted = _Progress(saved, history, saved.later_events(tape), merges).checkpoint()
+    newest = max(merge.version.outer_step for merge in merges)
+    outer_step = max(saved.facts.outer_step, min(newest, saved.run_spec.last_step))
+    return replace(counted, facts=replace(counted.facts, outer_step=outer_step))
+
+
 def _while_written(saved: SavedRun, tape: Path) -> Iterator[events.Event]:
     """Yield the events between the start of a checkpoint and its completion, or the death of its syncer."""
     ends = (events.Checkpoint, events.Start)

@@ -1,0 +1,153 @@
+"""Exports the newest merged model of a run: its latest checkpoint with the journal applied. The run is only read."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from hf_diloco.core.memory import new_buffer
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.kernels import arithmetic_for
+from hf_diloco.protocol.shards import owner_of
+from hf_diloco.storage import events
+from hf_diloco.storage.checkpoint import load_tensors
+from hf_diloco.storage.fragment_files import fragment_path
+from hf_diloco.storage.global_model.published import PublishedTensors
+from hf_diloco.storage.global_model.state import apply_journaled
+from hf_diloco.storage.journal import read_entry
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import SavedRun, latest_run
+from hf_diloco.storage.state_journal import read_states
+from hf_diloco.syncer.export.model_directory import export_checkpoint
+from hf_diloco.syncer.history.continuation import with_merges
+
+_NUM_RETRIES = 3
+
+
+class Exported(NamedTuple):
+    """The step of an exported model, and what its user should know."""
+
+    outer_step: int
+    warnings: list[str]
+
+
+@dataclass(frozen=True)
+class _MergedRun(SavedRun):
+    """A checkpoint with later merges. Its tensors are memory-mapped, so they outlive the deletion of their files."""
+
+    fragments: Sequence[Tensor]
+    latest_constants: dict[str, Tensor]
+    warning: str | None = None
+
+    @property
+    def constants(self) -> dict[str, Tensor]:
+        return self.latest_constants
+
+    def lazy_tensors(self) -> PublishedTensors:
+        return PublishedTensors(self.run_spec.layout, self.fragments.__getitem__)
+
+
+def export_newest(directory: RunDirectory, latest: SavedRun, out: Path) -> Exported:
+    """Export a run's ``latest`` checkpoint with the merges that follow it.
+
+    The syncer may be using most of the memory, so the merged fragments are kept in temporary files beside ``out``.
+
+    Raises:
+        DiLoCoError: The checkpoint cannot be read, or the model cannot be written.
+    """
+    out = out.absolute()
+    scratch = out.with_name(f".{out.name}.fragments.{os.getpid()}")
+    try:
+        merged = _merge_latest(directory, latest, scratch)
+        warnings = [merged.warning, export_checkpoint(merged, out)]
+    except (OSError, SafetensorError) as error:
+        raise DiLoCoError(f"The model could not be written to {out}: {error}") from error
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+    return Exported(merged.facts.outer_step, [warning for warning in warnings if warning])
+
+
+def _merge_latest(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRun:
+    """Start again from a newer checkpoint if a running syncer has deleted the files of this one meanwhile."""
+    for _ in range(_NUM_RETRIES):
+        merged = None
+        with contextlib.suppress(DiLoCoError):
+            merged = _merge(directory, saved, scratch)
+            if merged.warning is None:
+                return merged
+        latest = latest_run(directory)
+        if latest is None or latest.facts.tape_bytes == saved.facts.tape_bytes:
+            return merged or _merge(directory, saved, scratch)
+        saved = latest
+    return _merge(directory, saved, scratch)
+
+
+def _merge(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRun:
+    indices = range(saved.run_spec.layout.num_fragments)
+    stored = [load_tensors(saved.fragment_file(index))["published"] for index in indices]
+    constants = saved.constants
+    try:
+        history = saved.history(directory.tape)
+    except DiLoCoError as error:
+        lack = f"The model lacks any merges after its checkpoint. {error}"
+        return _MergedRun(saved.checkpoint, saved.run_spec, saved.facts, stored, constants, lack)
+
+    # All fragments stop at the first unreadable merge, because fragments of very different ages make a poor model.
+    merges = history.merges
+    fragments, num_readable = _apply(directory, saved, stored, merges, scratch)
+    while num_readable < len(merges):
+        merges = merges[:num_readable]
+        fragments, num_readable = _apply(directory, saved, stored, merges, scratch)
+    facts = with_merges(saved, history, directory.tape, merges).facts if merges else saved.facts
+    states, warning = history.states, None
+    if lost := history.merges[num_readable:]:
+        states = [state for state in states if state.outer_step <= facts.outer_step]
+        journal = _journal_of(directory, saved, lost[0].fragment_index)
+        warning = f"The model lacks the last {len(lost):,} merges, because an entry in {journal} is missing or damaged."
+        if journal != directory.journal:
+            warning += " If that syncer shard has its directory elsewhere, copy its journal there."
+    for values, _ in read_states(directory.journal, states):
+        constants.update(values)
+    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, constants, warning)
+
+
+def _apply(
+    directory: RunDirectory, saved: SavedRun, stored: Sequence[Tensor], merges: Sequence[events.Round], scratch: Path
+) -> tuple[list[Tensor], int]:
+    """Return the fragments after ``merges``, and the number of merges before the first one that cannot be read."""
+    shutil.rmtree(scratch, ignore_errors=True)
+    fragments = list(stored)
+    num_readable = len(merges)
+    positions_by_fragment: dict[int, list[int]] = {}
+    for position, merge in enumerate(merges):
+        if not saved.includes(merge):
+            positions_by_fragment.setdefault(merge.fragment_index, []).append(position)
+    for index, positions in positions_by_fragment.items():
+        size = len(stored[index])
+        arithmetic = arithmetic_for("syncer", size)
+        value, result = new_buffer(size).copy_(stored[index]), new_buffer(size)
+        for position in positions:
+            merge = merges[position]
+            difference = read_entry(_journal_of(directory, saved, index), merge.journal, merge.bytes_published)
+            if difference is None or not apply_journaled(arithmetic, value, difference, merge.digest, result):
+                num_readable = min(num_readable, position)
+                break
+            value, result = result, value
+        scratch.mkdir(parents=True, exist_ok=True)
+        save_file({"published": value}, fragment_path(scratch, index))
+        fragments[index] = load_tensors(fragment_path(scratch, index))["published"]
+    return fragments, num_readable
+
+
+def _journal_of(directory: RunDirectory, saved: SavedRun, fragment_index: int) -> Path:
+    shard_index = owner_of(fragment_index, saved.run_spec.config.syncer_shards)
+    return directory.path / "shards" / str(shard_index) / directory.journal.name if shard_index else directory.journal

@@ -1,0 +1,76 @@
+"""Tests which buffers and frozen parameters a learner sends, and when."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from torch import nn
+from watched_model import WatchedModel
+
+from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.protocol.learner.state_budget import StateBudget
+
+pytestmark = pytest.mark.fast
+
+
+def frozen(*shape):
+    return nn.Parameter(torch.zeros(shape), requires_grad=False)
+
+
+def test_only_changed_and_usable_tensors_are_sent(caplog):
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    for name in ("counter", "same", "grows", "breaks", "retyped"):
+        model.register_buffer(name, torch.zeros(2))
+    model.register_buffer("dropped", torch.zeros(2), persistent=False)
+    model.register_buffer("unset", torch.tensor(torch.nan))
+    model.register_buffer("flag", torch.tensor(False))
+    model.register_buffer("table", torch.zeros(5000))
+    model.base, model.bias, model.assigned, model.empty = frozen(100, 100), frozen(3), frozen(3), frozen(0)
+    parameters = ModelParameters(model)
+    watched = WatchedModel(parameters)
+    assert watched.steps(8) == {}
+
+    model.counter = model.counter + 1
+    model.dropped += 1
+    model.grows = torch.zeros(3)
+    model.retyped = torch.ones(2).long()
+    model.breaks[0] = torch.nan
+    model.register_buffer("new", torch.zeros(1))
+    model.flag.fill_(True)
+    model.bias.data[1] += 1
+    model.assigned = frozen(3).fill_(2)
+    expected = {name: getattr(model, name) for name in ("counter", "flag", "bias", "assigned")}
+    torch.testing.assert_close(watched.steps(8), expected, rtol=0, atol=0)
+
+    # The sample misses this value, but buffers are compared whole at the end.
+    model.table[1] = 1
+    assert watched.end().keys() == {*expected, "table", *parameters.running()}
+    misfits, broken = caplog.messages
+    assert "3 buffers or frozen parameters (the first: 'grows') are new or have changed" in misfits
+    assert "1 buffers or frozen parameters (the first: 'breaks') hold NaN" in broken
+
+
+def test_changing_base_of_an_adapter_warns_at_once_and_is_not_sent(caplog):
+    base = nn.ModuleDict({"layers": nn.ModuleList([nn.Linear(4, 4)])})
+    watched = WatchedModel(ModelParameters(get_peft_model(base, LoraConfig(target_modules=["layers.0"]))))
+    base.layers[0].base_layer.bias.data += 1
+    watched.steps(1)
+    assert "neither shared nor saved with the adapter" in caplog.text
+    assert watched.steps(8) == watched.end() == {}
+    assert len(caplog.messages) == 1
+
+
+def test_model_without_such_state_costs_no_votes_or_messages():
+    ranks_without_votes = SimpleNamespace(rank=0, share=lambda content: content)
+    watched = WatchedModel(ModelParameters(nn.Linear(2, 2)), ranks_without_votes)
+    assert watched.steps(8) == watched.end() == {}
+
+
+def test_ema_copy_takes_a_tenth_of_the_uploads_and_does_not_delay_small_tensors():
+    budget, sizes = StateBudget(), {"bias": 4096, "ema": 1_000_000}
+    assert budget.choose(sizes, 0) == budget.choose(sizes, 9_999_999) == {"bias"}
+    assert budget.choose(sizes, 10_000_000) == {"bias", "ema"}
+    assert budget.choose(sizes, 20_999_999) == {"bias"}
+    assert budget.choose(sizes, 21_000_000) == {"bias", "ema"}
+    assert StateBudget().choose({"bias": 4097}, 0) == set()
