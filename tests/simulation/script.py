@@ -29,12 +29,12 @@ from hf_diloco import DiLoCoPlugin
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
-from hf_diloco.integrations.shared.position import checkpoint_position, resumed
+from hf_diloco.integrations.shared.position import checkpoint_position, recipe_position, resumed
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.learner import joining
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 from simulation.network import network
 from simulation.optimizer import AdamW, Rates, shape
 from simulation.problem import descend, loss_of
@@ -129,6 +129,7 @@ class Script:
             steps_from_epochs=self.job.num_epochs is not None,
             resumed_at=saved["global_step"],
             resumed_from=saved.get("run_key", ""),
+            recipe_position=recipe_position(saved),
             work_record=saved.get("work", ""),
             is_training=lambda _: True,
             source=None if self.scenario.data == "own" else lambda group: self._source(saved),
@@ -170,12 +171,13 @@ class Script:
         if member.feed is None:
             return SimpleNamespace(inputs=[0] * BATCH_SIZE, epoch=0)
         batch = member.next_batch()
-        for _ in range(member.learner.schedule.part_of(self.scenario.accumulation) - 1):
+        for _ in range(self._batch_counter.take(member.learner.schedule, self.scenario.accumulation) - 1):
             if batch and not member.feed.is_at_break:
                 batch = batch._replace(inputs=batch.inputs + member.next_batch().inputs)
         return batch
 
     def _on_joined(self, member: membership.Membership, saved_marks: list[int]) -> None:
+        self._batch_counter = BatchCounter()
         self.resumed_marks.update(saved_marks)
         self.marks = list(saved_marks) if member.learner._exchange.progress.continued else []
         if self.marks:

@@ -108,6 +108,9 @@ class Status(Struct, kw_only=True):
     total_steps: Annotated[int | None, _help("Global step at which the run ends.")] = None
     total_tokens: Annotated[int | None, _help("Length of the run, if it is set in tokens.")] = None
     recipe_steps: Annotated[int | None, _help("Length of the run, if it is set in steps of a recipe.")] = None
+    recipe_step: Annotated[int | None, _help("Step of the recipe that the run has reached.")] = None
+    recipe_total_steps: Annotated[int | None, _help("Steps that the recipe takes, also in a run by epochs.")] = None
+    recipe_batch_size: Annotated[int | None, _help("Examples in one step of the recipe.")] = None
     total_epochs: Annotated[float | None, _help("Length of the run, if it is set in epochs.")] = None
     progress: Annotated[float | None, _help("Share of the run's steps, epochs or tokens that is done.")] = None
     ends_in_seconds: Annotated[float | None, _help("Estimated time remaining in seconds.")] = None
@@ -146,6 +149,7 @@ class Status(Struct, kw_only=True):
     coverage: tuple[Coverage, ...] = ()  # per dataset; empty if coverage is not tracked
     overlap: Overlap | None = None  # measured on a sample of the trained examples
     learners: list[LearnerStatus] = field(default_factory=list)
+    peak_learners: Annotated[int, _help("Largest number of learners that were connected at once.")] = 0
     departed_learners: Annotated[int, _help("Learners that left long ago and are no longer listed.")] = 0
     departed_tokens_trained: Annotated[int, _help("Tokens that those learners trained on.")] = 0
     departed_tokens_merged: Annotated[int, _help("Tokens of those learners that were merged.")] = 0

@@ -107,6 +107,7 @@ class Member:
     global_step: int = 0
     steps: int = 0
     step_seconds: float = 1.0
+    step_spread: float = 1.0  # With a recipe, its longest steps have this many times the batches of its shortest.
     copies_per_step: float = 0.0  # see Progress
     progressed_at: float | None = None  # when it last reported a new inner step
     alive_at: float = -math.inf  # when it last reported that it works, which it also does without steps
@@ -192,7 +193,8 @@ class Member:
     def answer_seconds(self) -> float:
         """How long the learner may take to answer a request: one step, and the time in transit."""
         upload_seconds = max((request.upload_seconds for request in self.requests.values()), default=0.0)
-        return self.step_seconds + max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
+        transit_seconds = max(self.return_trip_seconds.get(self.step_seconds), upload_seconds)
+        return self.step_spread * self.step_seconds + transit_seconds
 
     @property
     def tokens_per_second(self) -> float:
@@ -292,6 +294,7 @@ class Members(dict[int, Member]):
         self._num_retired = 0  # of those that left permanently
         self.present: list[Member] = []  # as of the last :meth:`refresh`
         self.working: list[Member] = []  # likewise; see :meth:`_is_working`
+        self.written_off: set[int] = set()  # the ids of those whose unmerged steps are not expected to arrive
         self.pace_candidates: list[Member] = []  # the present learners that the clock and the link plan may follow
         # the candidate with the K-th largest global step, or the slowest if there are fewer than K
         self.pace_setter: Member | None = None
@@ -307,6 +310,8 @@ class Members(dict[int, Member]):
         first = heapq.nlargest(self._config.min_quorum, self.pace_candidates, key=lambda member: member.global_step)
         self.pace_setter = first[-1] if first else None
         self.working = [member for member in self.values() if self._is_working(member, now)]
+        holders = {member.learner_id for member in self.connected() if member.can_help}
+        self.written_off = self.keys() - holders - self.may_return(now)
 
     @property
     def work(self) -> CombinedWork:
