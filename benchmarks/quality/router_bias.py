@@ -144,7 +144,9 @@ def train(job: Job, learner_id: int | None = None, shared: Tensor | None = None,
         save_strategy="no", report_to="none", disable_tqdm=True, use_cpu=True,
     )  # fmt: skip
     rows = [{"input_ids": row, "labels": row} for row in examples(job.seed)[0][: 2 * _BATCH_SIZE * job.num_steps]]
-    Trainer(model, arguments, train_dataset=rows, callbacks=callbacks).train()
+    trainer = Trainer(model, arguments, train_dataset=rows, callbacks=callbacks)
+    trainer.remove_callback(transformers.PrinterCallback)
+    trainer.train()
     if learner_id is None:
         model.save_pretrained(job.directory / "model")
 
@@ -214,7 +216,8 @@ def measure(kind: str, seed: int, num_steps: int) -> dict[str, Score]:
         with tempfile.TemporaryDirectory() as directory:
             job = Job(kind, seed, num_steps, Path(directory))
             if row == "one machine":
-                expect_exit(job, start(job, train, job))
+                # Training here also imports what Trainer loads lazily, so that a replacement starts at once.
+                train(job)
                 scores[row] = score(job, "model")
                 continue
             train_on_learners(job, adopts=row == "adopting")
@@ -230,6 +233,8 @@ def main() -> int:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--steps", type=int, default=600)
     options = parser.parse_args()
+    if options.steps > (max_steps := len(examples(0)[0]) // (2 * _BATCH_SIZE)):
+        parser.error(f"the text is enough for {max_steps} steps")
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_TELEMETRY="1", HF_DILOCO_TRANSPORT="direct")
     torch.set_num_threads(1)
     transformers.logging.disable_progress_bar()

@@ -96,6 +96,7 @@ class Facts:
     lost_until: int = 0  # the step of the newest merge that a recovery has lost, which a learner may still hold
     missed_stop: list[int] = field(default_factory=list)  # learners that may have trained on after `hf-diloco stop`
     changed_at: dict[str, int] = field(default_factory=dict)  # see `InitialModel`
+    has_stopped_early: bool = False  # A learner's script considered the training done.
 
 
 def save_run(
