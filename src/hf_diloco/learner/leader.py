@@ -313,7 +313,7 @@ class Leader(Rank):
         awaited = f"the merges of epoch {num_epochs}, which may be the script's last (--epochs avoids this wait)"
         is_over = self._wait_for_work(lambda: (is_replay or wait.is_over()) and self._ranks.is_idle, awaited, awaited)
         loads_global = is_over and wait.is_settled
-        return self._end_drain(may_depart=loads_global, loads_global=loads_global)
+        return self._end_drain(may_depart=loads_global and wait.has_all_merges, loads_global=loads_global)
 
     def _wait_for_end(self) -> bool:
         progress = self._exchange.progress

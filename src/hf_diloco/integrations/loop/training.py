@@ -329,12 +329,10 @@ class AttachedTraining:
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
         print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)
         if member.learner.recipe_steps:
-            is_divided = self.session.accumulation is not None and self.session.data is not None
-            num_parts = self._accelerator.gradient_accumulation_steps if is_divided else 1
             say(
-                f"this loop takes all of its {self.contract.planned_updates} steps, so learners beyond {num_parts} per "
-                "learner of the recipe add examples instead of saving time. To finish sooner, let the script count "
-                "epochs and pass --epochs, or accumulate more and smaller batches with accelerator.accumulate."
+                f"this loop takes all of its {self.contract.planned_updates} steps, so more learners save time only by "
+                "dividing its gradient accumulation. If it has too few batches for that, they train more examples "
+                "instead. To finish sooner, let the script count epochs and pass --epochs."
             )
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
