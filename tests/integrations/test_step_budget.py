@@ -51,5 +51,10 @@ def test_only_a_loop_that_is_nearly_in_step_aims_for_its_own_last_step(lag, is_a
     assert (StepBudget(NUM_STEPS, 100 - lag).share_until_last_step(schedule_at(100, 100)) < 0.5) == is_awaited
 
 
+def test_reserve_allows_for_a_script_that_resumes_at_the_first_step_of_an_epoch():
+    assert StepBudget(NUM_STEPS, 90, epoch_step=50).share_with_reserve(HALF, 0.5) == 0.5
+    assert StepBudget(NUM_STEPS, 90, epoch_step=100).share_with_reserve(HALF, 0.5) > 0.5
+
+
 def test_loop_that_has_passed_its_planned_steps_keeps_its_share():
     assert StepBudget(NUM_STEPS, NUM_STEPS).share_with_reserve(HALF, 0.5) == 0.5

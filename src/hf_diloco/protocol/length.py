@@ -84,6 +84,7 @@ class WorkDone(NamedTuple):
 
     Attributes:
         step_examples: By learner, the examples of one of its steps, if the length depends on them.
+        drift_steps: How far ``global_step`` is ahead of every learner's own steps, if the length depends on that.
     """
 
     global_step: int = 0
@@ -91,6 +92,7 @@ class WorkDone(NamedTuple):
     examples: Count = Count()
     data: DataRead = DataRead()
     step_examples: Mapping[int, float] = {}
+    drift_steps: int = 0
 
 
 @dataclass(frozen=True)
@@ -214,10 +216,12 @@ class LoopSteps(RecipeSteps):
         return 1 / self.amount
 
     def reached(self, done: WorkDone) -> float:
-        return min(super().reached(done), done.global_step)
+        # A run that begins from a checkpoint has no global step until its model has arrived.
+        own_steps = done.global_step - done.drift_steps if done.global_step else self.first_step
+        return min(super().reached(done), own_steps)
 
     def completion(self, done: WorkDone, last_step: int) -> float:
-        return self.share(done._replace(global_step=max(done.global_step, last_step)))
+        return self.share(done._replace(global_step=max(done.global_step, last_step), drift_steps=0))
 
     def position(self, done: WorkDone, extrapolated: Schedule, *, is_paused: bool) -> Schedule:
         surplus = math.floor(super().reached(done) - self.reached(done))

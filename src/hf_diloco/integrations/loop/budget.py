@@ -23,14 +23,16 @@ _MIN_TOLERATED_STEPS = 2
 class StepBudget:
     """The optimizer steps that a script takes before it leaves its loop.
 
-    Attributes:
+    Args:
         num_steps: All of them.
-        num_taken: Those that it has counted, including before it resumed.
+        num_taken: Those that it has taken, including before it resumed.
+        epoch_step: The count of a resumed script that derives it from its epoch, as Transformers' examples can.
     """
 
-    def __init__(self, num_steps: int, num_taken: int) -> None:
+    def __init__(self, num_steps: int, num_taken: int, epoch_step: int = 0) -> None:
         self.num_steps = num_steps
         self.num_taken = num_taken
+        self._num_doubtful = max(epoch_step - num_taken, 0)
         self._num_tolerated = max(math.ceil(LENGTH_TOLERANCE * num_steps), _MIN_TOLERATED_STEPS)
 
     @property
@@ -46,8 +48,9 @@ class StepBudget:
     def share_with_reserve(self, schedule: Schedule, progress: float) -> float:
         """Return the share of the next step for a loop that ends with the run, as it does in a run by epochs."""
         num_reserved = min(self._num_tolerated, _MAX_RESERVE_STEPS)
-        num_missing = (1 - progress) * schedule.recipe_steps + num_reserved - self.num_left
-        return _corrected(schedule, max(num_missing, 0), self.num_left)
+        num_left = self.num_left - self._num_doubtful
+        num_missing = (1 - progress) * schedule.recipe_steps + num_reserved - num_left
+        return _corrected(schedule, max(num_missing, 0), num_left)
 
     def share_until_last_step(self, schedule: Schedule) -> float:
         """Return the share of the next step in a run by steps, whose examples should last until the loop's end."""

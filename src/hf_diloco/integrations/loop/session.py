@@ -103,7 +103,7 @@ class LoopSession:
             own_epoch=lambda: getattr(setup.dataloader, "iteration", 0),
         )
         member.join()
-        self.budget = StepBudget(self._planned_steps(), state.get("num_updates", 0))
+        self.budget = self._step_budget(state)
         evaluate = setup.evaluate
         member.shutdown.evaluate = evaluate and (lambda: (value := evaluate(), value))
         try:
@@ -205,10 +205,13 @@ class LoopSession:
         self._hooks.close()
         self.member.end()
 
-    def _planned_steps(self) -> int:
+    def _step_budget(self, state: dict[str, int]) -> StepBudget:
         learner = self.member.learner
         own_steps = self.setup.length.total_steps if self.member.is_by_epochs or learner.total_tokens else None
-        return own_steps or learner.recipe_steps or learner.total_steps or 1
+        num_steps = own_steps or learner.recipe_steps or learner.total_steps or 1
+        num_epochs = self.setup.length.num_epochs
+        epoch_step = round(num_steps * state.get("epoch", 0) / num_epochs) if num_epochs else 0
+        return StepBudget(num_steps, state.get("num_updates", 0), epoch_step)
 
     def _source(self, group: ProcessGroup | None) -> Source:
         setup = self.setup

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 
-from hf_diloco.protocol.length import Count, Unit, WorkDone
+from hf_diloco.protocol.length import Count, LoopSteps, Unit, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
+from hf_diloco.protocol.syncer.clock_drift import ClockDrift
 from hf_diloco.protocol.syncer.ending import RunPhase
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.recipe import Recipe
@@ -32,6 +33,7 @@ class Measure:
         self._workload = rounds.workload
         self._ledger = ledger
         self._data = data
+        self.drift = ClockDrift(rounds.members)
         self.count(now)
         # The work of an earlier syncer counts in full, and the limits grow from there.
         self.advance(Work())
@@ -54,6 +56,7 @@ class Measure:
                 examples=done.examples.with_pending({one.learner_id: one.examples_pending for one in accounts}),
                 data=self._data.read(self._rounds, now),
                 step_examples={**done.step_examples, **{who: self._step_examples(who) for who in learner_ids}},
+                drift_steps=self.drift.num_steps if self._rounds.phase is RunPhase.TRAINING else 0,
             )
         )
 
@@ -69,6 +72,12 @@ class Measure:
         tokens = recorded.tokens._replace(limit=_raised_limit(done.tokens, work.tokens))
         examples = recorded.examples._replace(limit=_raised_limit(done.examples, work.examples))
         self._record(recorded._replace(tokens=tokens, examples=examples))
+
+    def follow_steps(self, member: Member) -> None:
+        """Count the steps that a learner has reported, if the run lasts until a script has taken all of its own."""
+        if isinstance(self._workload.length, LoopSteps):
+            self.drift.record(member, self._rounds.outer_step)
+            self._record(self._workload.recorded._replace(drift_steps=self.drift.num_steps))
 
     def _record(self, done: WorkDone) -> None:
         self._rounds.record_work(self._run_spec.length, done, self._run_spec.last_step)

@@ -112,6 +112,7 @@ class SharedProgress:
         adaptation = adaptation._replace(stretch=stretch_of(self._run_spec, hello))
         if self.recipe is not None:
             self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
+        self._measure.drift.forget(learner_id)
         self._measure.count(now)
         position = self._measure.position(None)
         self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, position))
@@ -204,6 +205,7 @@ class SharedProgress:
         now = time.monotonic()
         member = self._rounds.members[learner_id]
         self._reviewed_at = now
+        self._measure.follow_steps(member)
         if self._batch is not None and report.steps:
             self._batch.record_step(learner_id)
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))
