@@ -180,7 +180,9 @@ class SyncerConfig:
         "large models are downloaded in int8, and slow links switch to smaller formats.",
     )
     total_steps: int | None = _setting(
-        None, "Global step at which the run ends. Default: taken from the first learner's script."
+        None,
+        "Global step at which the run ends or, with recipe_learners, the number of the recipe's steps. Default: taken "
+        "from the first learner's script.",
     )
     num_shards: int | None = _setting(
         None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
@@ -196,8 +198,9 @@ class SyncerConfig:
     )
     finish_wait_seconds: float = _setting(
         DefaultNumber(60),
-        "How long other learners may keep training after the first learner has finished. The default is 60, or the "
-        "duration of 10 steps if that is longer.",
+        "How long the others may train after a learner has completed the run. The default is 60, or 10 steps if that "
+        "is longer; it also stops much slower learners at once, waits longer for an evaluation, and gives the only "
+        "reader of a dataset an hour to return. An explicit value replaces all of these.",
     )
     link_timeout_seconds: float = _setting(
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
@@ -275,9 +278,10 @@ class SyncerConfig:
     )
     recipe_batch_size: int | None = _setting(
         None,
-        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. It needs "
-        "recipe_learners. On a resume, it applies to the remaining steps. Default: recipe_learners times the batch of "
-        "the first learner to connect, unless that one fails before its first step.",
+        "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. Leave out "
+        "any accumulation that a loop does not declare to its Accelerator. It needs recipe_learners, and on a resume "
+        "it applies to the remaining steps. Default: recipe_learners times the batch of the first learner to connect, "
+        "unless that one fails before its first step.",
     )
     # `dataclasses.replace` passes this on to the copy. Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
     _origin: InitVar = None  # type: ignore[type-arg]
