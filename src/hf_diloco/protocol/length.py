@@ -119,7 +119,8 @@ class RunLength(ABC):
 
     def share(self, done: WorkDone) -> float:
         """Return the share of the run that is done."""
-        return min(self.reached(done) / self.amount, 1.0)
+        # Merged work is a sum of fractions, whose rounding error must not leave a complete run just below 1.
+        return min(round(self.reached(done) / self.amount, 12), 1.0)
 
     def share_left(self, done: WorkDone, learner_id: int) -> float:
         """Return the untrained share of the run that a learner could work on."""
