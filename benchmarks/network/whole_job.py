@@ -7,7 +7,8 @@ One machine trains without the padding, which is then added to its time. If it e
 parts of the data, to find the time that it needs for equal quality.
 
 By default, all weights of a random Llama of 4 M parameters are trained, and the links are scaled down with it.
-`--main-job` instead fine-tunes a Hub model with the LoRA recipe of TRL's sft.py, on links of 20 Mbit/s up and 100 down.
+`--main-job` instead fine-tunes a Hub model with the LoRA settings of TRL's sft.py, on links of 20 Mbit/s up and 100
+down. Its steps have one batch for each learner, and are about as short as two cores allow.
 Exits with 1 if a healthy learner was disconnected, or if the speedup on equal data is below 0.75 per machine, or 0.6
 until every `train()` has returned. Needs root, gcc and iproute2.
 
@@ -43,6 +44,7 @@ from hf_diloco.storage.tape import read_tape
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
 
 from equal_quality import equivalent_share
+from source_stamp import package_files, source_stamp
 
 SMALL_JOB = {
     "step_seconds": 1.0,
@@ -54,12 +56,12 @@ SMALL_JOB = {
 }
 MAIN_JOB = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "steps": 40,
-    "step_seconds": 16.0,
+    "steps": 120,
+    "step_seconds": 2.2,
     "learning_rate": 2e-4,
     "example_tokens": 24,
     "batch_size": 2,
-    "accumulation": 8,
+    "accumulation": 2,
     "lora_rank": 32,
     "upload_mbit": 20.0,
 }
@@ -218,6 +220,12 @@ def describe_ddp(durations: list[float], layout: Layout, step_seconds: float) ->
     )
 
 
+def store(figures: dict[str, float], path: Path) -> None:
+    source = source_stamp([*package_files(), *Path(__file__).parent.glob("whole_job*.py")])
+    rounded = {name: round(value, 3) for name, value in figures.items()}
+    path.write_text(json.dumps({"source": source, **rounded}, indent=1) + "\n")
+
+
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=lambda text: Path(text).absolute())
@@ -229,6 +237,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--step-seconds", type=float)
     parser.add_argument("--upload-steps", type=float, default=260, help="for the model in bf16")
     parser.add_argument("--upload-mbit", type=float, help="instead of --upload-steps")
+    parser.add_argument("--results", type=Path, help="write the figures to this JSON file")
     parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.directory.exists():
@@ -273,6 +282,19 @@ def main() -> None:
     print(f"held-out loss: base {base_loss:.3f}, one machine {loss_alone(1.0):.3f}, saved {saved_loss:.3f}")
     print(f"progress: {(base_loss - saved_loss) / (base_loss - loss_alone(1.0)):.2f} of one machine's")
     print(f"speedup at equal quality: {share * outcome.speedup:.2f}")
+    if options.results:
+        figures = {
+            "step_seconds": options.step_seconds,
+            "upload_seconds": upload_steps * options.step_seconds,
+            "seconds": outcome.written_at * options.step_seconds,
+            "seconds_alone": job.alone_seconds(),
+            "base_loss": base_loss,
+            "loss": saved_loss,
+            "loss_alone": loss_alone(1.0),
+            "share": share,
+            "speedup": share * outcome.speedup,
+        }
+        store(figures, options.results)
     num_machines = len(layout.starts)
     is_fast = outcome.speedup >= 0.75 * num_machines and outcome.return_speedup >= 0.6 * num_machines
     sys.exit(not is_fast or num_disconnections > 0)
