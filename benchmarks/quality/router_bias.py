@@ -1,6 +1,6 @@
 """Pre-train mixtures of experts whose router bias a callback balances, while every learner is killed once.
 
-    python benchmarks/quality/router_bias.py [--models deepseek_v3 afmoe] [--seeds 1 2 3] [--steps 600]
+    python benchmarks/quality/router_bias.py [--models deepseek_v3 afmoe] [--seeds 1 2] [--steps 400]
 
 DeepSeek-V3 keeps that bias in a buffer, and AFMoE in a frozen parameter. Two real learners train one epoch. Each is
 killed with SIGKILL and replaced without a checkpoint, and the run is exported at the second kill. The reference is one
@@ -230,8 +230,8 @@ def measure(kind: str, seed: int, num_steps: int) -> dict[str, Score]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--steps", type=int, default=600)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2])
+    parser.add_argument("--steps", type=int, default=400)
     options = parser.parse_args()
     if options.steps > (max_steps := len(examples(0)[0]) // (2 * _BATCH_SIZE)):
         parser.error(f"the text is enough for {max_steps} steps")

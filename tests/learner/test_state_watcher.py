@@ -25,6 +25,7 @@ def test_only_changed_and_usable_tensors_are_sent(caplog):
     model.register_buffer("dropped", torch.zeros(2), persistent=False)
     model.register_buffer("unset", torch.tensor(torch.nan))
     model.register_buffer("flag", torch.tensor(False))
+    model.register_buffer("expanded", torch.arange(3).expand(2, 3))
     model.register_buffer("table", torch.zeros(5000))
     model.base, model.bias, model.assigned, model.empty = frozen(100, 100), frozen(3), frozen(3), frozen(0)
     parameters = ModelParameters(model)

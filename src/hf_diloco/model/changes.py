@@ -71,6 +71,10 @@ def _sample(tensor: Tensor) -> Tensor | None:
         return None
     values = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
 
+    # Packed types, such as 4-bit floats, cannot be converted.
+    if values.element_size() == 1:
+        values = values.view(torch.uint8)
+
     # In the order of its memory, a transposed or channels-last tensor can be flattened without a copy.
     if not values.is_contiguous():
         values = values.permute(values.dim_order())
