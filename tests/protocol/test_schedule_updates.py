@@ -6,7 +6,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.member_states import Event
-from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.schedules import Schedules
 
 pytestmark = pytest.mark.fast
@@ -84,3 +84,15 @@ def test_progress_is_announced_to_a_learner_that_pauses():
     assert schedules.take_paused(0.1, 1.5) == []
     assert schedules.take_paused(0.2, 3.0) == [members[0], members[1]]
     assert schedules.take_paused(0.2001, 4.0) == []
+
+
+@pytest.mark.parametrize(("merged_steps", "progress"), [(0, 0.4), (1, 0.3)])
+def test_absent_learner_adds_no_speed_and_holds_the_progress_only_if_it_may_train(merged_steps, progress):
+    members, schedules = start(total_tokens=1000)
+    add_learners(members, 1, 1)
+    apply(schedules, 0.4)
+    members[1].fragments = [HeldFragment(merged_steps=merged_steps)]
+    members[1].transition(Event.DISCONNECTS)
+    members.refresh(0.0)
+    schedule = schedules.review(0, Schedule(progress=0.3, progress_per_step=0.01), 0.0).schedule
+    assert (schedule.progress, schedule.progress_per_step) == (progress, 0.01)

@@ -77,12 +77,17 @@ class Schedules:
         # report, but that of an absent learner must not count, because it may have stopped.
         if run.progress < held.progress and self._members.awaits_reports:
             run, is_waiting = held, False
-        elif run.progress < held.progress and self._members.returning:
+        elif run.progress < held.progress and self._may_train_offline():
             run, is_waiting = run._replace(progress=held.progress), False
         wanted = self._wanted(learner_id, run)
         if held.stands_by and wanted.stands_by:
             return None
         return _send(learner, wanted, member.steps) if is_waiting or _differs(held, wanted) else None
+
+    def _may_train_offline(self) -> bool:
+        """Return whether an absent learner may still be training. One that has delivered all its steps has stopped."""
+        absent = (self._members[learner_id] for learner_id in self._members.returning)
+        return any(not member.steps or member.settled_steps < member.steps for member in absent)
 
     def take_paused(self, progress: float, now: float) -> list[Member]:
         """Return the learners that need to be told the run's progress, because they send no reports to answer."""
