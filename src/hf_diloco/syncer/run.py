@@ -323,7 +323,7 @@ class RunCoordinator:
                 self._handle(learner_id, message)
                 share = self.rounds.workload.share()
                 for answer in self.possible_end.answer(learner_id, message, self.rounds.current, share):
-                    self._links.send(*answer)
+                    self._links.send(list(answer.learner_ids), answer.message)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
                 self._handle(learner_id, self.progress.take_data_report(learner_id, message))

@@ -14,7 +14,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from torch.distributed import TCPStore
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 # Accelerate reads the same variables.
 _RANK_NAMES = ("RANK", "PMI_RANK", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK")
@@ -73,7 +73,7 @@ class RankStore(NamedTuple):
             return False
 
     def _connect(self) -> TCPStore:
-        from torch.distributed import TCPStore
+        from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
         # PyTorch would retry a closed port until its timeout, and then print a stack trace.
         socket.create_connection(self, _REQUEST_SECONDS).close()

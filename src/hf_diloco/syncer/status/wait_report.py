@@ -65,7 +65,7 @@ class WaitReport:
             self._tape.record(events.Wait(learner_id=learner_id, reason=reason.value, max_seconds=_left(wait, now)))
 
     def _long_waits(self, now: float) -> dict[WaitReason, list[Wait]]:
-        groups = defaultdict(list)
+        groups: dict[WaitReason, list[Wait]] = defaultdict(list)
         for key, wait in self._waits.items():
             # The headline of the status and the learners that join already explain the start.
             if now >= self._began_at[key] + self._shown_after(wait) and wait.reason is not WaitReason.START:
