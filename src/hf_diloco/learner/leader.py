@@ -27,12 +27,13 @@ from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.base_offer import has_offer
+from hf_diloco.learner.changing_state import StateSender, StateWatcher
 from hf_diloco.learner.constants import ConstantsClient, adopt_constants
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.description import declares_same_data, frozen_of, traits_of
 from hf_diloco.learner.drain import Drain
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, send_statistics, supply
+from hf_diloco.learner.joining import JoinTimeout, WaitLog, check_healed, rpc_link, send_files, supply
 from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.possible_end import MergeWait
 from hf_diloco.learner.rank import Evaluator, Rank, never
@@ -151,8 +152,8 @@ class Leader(Rank):
         )
         link = link or rpc_link(plugin, self._incarnation)
         self._exchange = Exchange(self.learner_id, link, hello, self.clock, pins=parameters.is_on_accelerator)
-        # A checkpoint's buffers are newer than the initial ones that the run stores.
-        self._exchange.constants = ConstantsClient(parameters.shared_digests(with_buffers=not resumed_at))
+        self._exchange.constants = ConstantsClient.of_model(parameters, resumed_at)
+        self._state_sender = StateSender(self.learner_id, self._exchange, parameters)
         self._exchange.with_content_keys = with_content_keys
         self._overwrite_check = OverwriteCheck(parameters.trainable)
         self._join_timeout: JoinTimeout
@@ -186,7 +187,7 @@ class Leader(Rank):
         exchange.open()
         if self._until(self._joining) is Control.ABORT:
             return False
-        if names := list(exchange.constants.values):
+        if names := sorted(exchange.constants.differing):
             logger.warning(
                 "[learner %d] %d frozen parameters or buffers differ from the first learner's and take its values (the "
                 "first: %r). This is expected if they are initialized at random.",
@@ -195,6 +196,7 @@ class Leader(Rank):
                 names[0],
             )
         adopt_constants(exchange.constants.values, self._parameters, self._ranks)
+        self._state_watcher = StateWatcher(self._parameters, self._ranks, self._state_sender)
         begins_midway = bool(exchange.progress.started_at)
         self._ranks.share(json.dumps(begins_midway).encode())
         if begins_midway:
@@ -263,6 +265,7 @@ class Leader(Rank):
         progress = self._exchange.progress
         if seen := self._overwrite_check.after_step():
             exchange.do_later(partial(self._check_overwrite, seen))
+        self._watch_state()
         exchange.step(loss, self._scaling.learning_rate)
         self._scaling.schedule = self.schedule.after(1)
         control = Control.FAILED if exchange.fatal is not None else Control.STOP if self._is_over else Control.CONTINUE
@@ -313,7 +316,7 @@ class Leader(Rank):
         awaited = f"the merges of epoch {num_epochs}, which may be the script's last (--epochs avoids this wait)"
         is_over = self._wait_for_work(lambda: (is_replay or wait.is_over()) and self._ranks.is_idle, awaited, awaited)
         loads_global = is_over and wait.is_settled
-        return self._end_drain(may_depart=loads_global, loads_global=loads_global)
+        return self._end_drain(may_depart=loads_global and wait.has_all_merges, loads_global=loads_global)
 
     def _wait_for_end(self) -> bool:
         progress = self._exchange.progress
@@ -502,6 +505,7 @@ class Leader(Rank):
         """
         self._interrupted = interrupted
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
+        self._read_last_state()
         self._flush()
         if self._until(self._waits_for_release) is Control.ABORT:
             return False
@@ -524,7 +528,7 @@ class Leader(Rank):
         for report in exchange.final_messages():
             is_uploading = exchange.queued_bytes() > 0
             send_files(exchange, self._changed_files)
-            send_statistics(exchange, self._parameters)
+            self._state_sender.send_last(has_finished=True)
             exchange.send(report, _EMPTY)  # stays ordered after the statistics
             if is_uploading:
                 # This copy overtakes a long upload, during which the syncer would take the learner for idle and end the
@@ -589,6 +593,7 @@ class Leader(Rank):
             evaluate: Evaluates the global model, if the syncer asks for that because the run is stopped.
             is_early_stop: Whether the script has ended the training. The run then does not wait for absent learners.
         """
+        self._read_last_state()
         self._flush()
         patience_seconds = self._plugin.drain_seconds if self._drain else math.inf
         drain = self._drain or Drain(self.learner_id, self._exchange, reason, preempted=preempted)
@@ -597,7 +602,7 @@ class Leader(Rank):
         is_hasty = not drain.is_complete and self._exchange.queued_bytes() > 0
         if self._exchange.progress.has_trained:
             send_files(self._exchange, self._changed_files)
-            send_statistics(self._exchange, self._parameters)
+            self._state_sender.send_last(has_finished=False)
         self._stay_if_asked(evaluate)
         goodbye = ms.Goodbye(reason=reason, for_good=permanently, preempted=preempted, is_early_stop=is_early_stop)
         self._send_goodbye(goodbye, is_hasty=is_hasty)
@@ -636,4 +641,5 @@ class Leader(Rank):
     def close(self) -> None:
         """Close the connection and the process groups."""
         self._exchange.close()
+        self._state_sender.close()
         super().close()

@@ -87,6 +87,7 @@ class WorkDone(NamedTuple):
 
     Attributes:
         step_examples: By learner, the examples of one of its steps, if the length depends on them.
+        drift_steps: How far ``global_step`` is ahead of every learner's own steps, if the length depends on that.
     """
 
     global_step: int = 0
@@ -94,6 +95,7 @@ class WorkDone(NamedTuple):
     examples: Count = Count()
     data: DataRead = DataRead()
     step_examples: Mapping[int, float] = {}
+    drift_steps: int = 0
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,8 @@ class RunLength(ABC):
 
     def share(self, done: WorkDone) -> float:
         """Return the share of the run that is done."""
-        return min(self.reached(done) / self.amount, 1.0)
+        # Merged work is a sum of fractions, whose rounding error must not leave a complete run just below 1.
+        return min(round(self.reached(done) / self.amount, 12), 1.0)
 
     def share_left(self, done: WorkDone, learner_id: int) -> float:
         """Return the untrained share of the run that a learner could work on."""
@@ -217,10 +220,12 @@ class LoopSteps(RecipeSteps):
         return 1 / self.amount
 
     def reached(self, done: WorkDone) -> float:
-        return min(super().reached(done), done.global_step)
+        # A run that begins from a checkpoint has no global step until its model has arrived.
+        own_steps = done.global_step - done.drift_steps if done.global_step else self.first_step
+        return min(super().reached(done), own_steps)
 
     def completion(self, done: WorkDone, last_step: int) -> float:
-        return self.share(done._replace(global_step=max(done.global_step, last_step)))
+        return self.share(done._replace(global_step=max(done.global_step, last_step), drift_steps=0))
 
     def position(self, done: WorkDone, extrapolated: Schedule, *, is_paused: bool) -> Schedule:
         surplus = math.floor(super().reached(done) - self.reached(done))
