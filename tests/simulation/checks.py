@@ -15,6 +15,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.monitoring.formatting import count
 from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE
+from hf_diloco.protocol.syncer.members import RETURN_SECONDS
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import latest_run
@@ -389,7 +390,7 @@ class _FinishedRun:
         """Count the examples that the run has reported as unread because it lost their merges after its last epoch.
 
         A learner that was told that the epochs are complete has left its training loop, and so ends the run. Nor does
-        a run wait for a dataset whose only learner is away, or has yet to join.
+        a run wait for a dataset whose learners are gone, or have yet to join.
         """
         last_merge = max((at for at, event in enumerate(self._tape) if isinstance(event, events.Round)), default=0)
         joined_in_time = {event.learner_id for event in self._tape[:last_merge] if isinstance(event, events.Join)}
@@ -398,13 +399,18 @@ class _FinishedRun:
         has_lost_merges = self._run.has_had("restore", "fill_disk")
         was_too_late = any(service.name in self._world.returned_when_done for service in self._run.learners)
         is_reported = any(isinstance(event, events.Warned) and "left unread" in event.text for event in self._tape)
-        joins = Counter(event.learner_id for event in self._tape if isinstance(event, events.Join))
-        has_steady_reader = any(
-            joins[script.learner_id] == 1
-            and script.final_model
-            and not (script.leaves or service.process.disturbed_until)
+        is_excused = self._has_lost_readers(coverage, self._tape[:last_merge]) or (has_lost_merges and was_too_late)
+        return coverage.num_unread if is_reported and is_excused else 0
+
+    def _has_lost_readers(self, coverage: Coverage, tape: list[events.Event]) -> bool:
+        """Return whether each reader of a dataset was stopped for good, was evicted, or took no step for an hour."""
+        leaves = {event.learner_id: event for event in tape if isinstance(event, events.Leave)}
+        evicted = {learner_id for learner_id, event in leaves.items() if event.evicted}
+        stepped_at = {scheduler.processes[step.pid].name: step.at for step in self._world.steps}
+        return all(
+            script.leaves
+            or script.learner_id in evicted
+            or self._run.syncer.process.ended_at >= stepped_at.get(service.name, 0.0) + RETURN_SECONDS
             for service, script in self._run.learners.items()
             if script.learner_id in coverage.learner_ids
         )
-        may_lack_reader = self._world.scenario.has_second_corpus and self._run.faults and not has_steady_reader
-        return coverage.num_unread if is_reported and (may_lack_reader or (has_lost_merges and was_too_late)) else 0
