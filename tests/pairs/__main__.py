@@ -72,10 +72,12 @@ def run_seed(seed: int, args: argparse.Namespace) -> dict[str, str | None]:
 
 
 def main() -> int:
+    from pairs.exceptions import are_too_many
+
     args = parse_arguments()
     seeds = [seed for span in args.seeds for seed in span]
     kinds: Counter[str] = Counter()
-    num_failed = 0
+    num_failed = num_excused = 0
     for seed in seeds:
         problems = run_seed(seed, args)
         for problem, exception in problems.items():
@@ -83,13 +85,16 @@ def main() -> int:
             print(f"seed {seed} {verdict} {problem}", flush=True)
             kinds[exception or problem.partition(":")[0]] += 1
         num_failed += None in problems.values()
+        num_excused += any(problems.values())
         if seed == seeds[0]:
             # Later collections need not visit the objects of the imported libraries.
             gc.freeze()
     for kind, count in kinds.most_common():
         print(f"{count:4} {kind}")
+    has_too_many = are_too_many(num_excused, len(seeds))
+    print(f"{num_excused} of {len(seeds)} pairs needed an exception{': TOO MANY' if has_too_many else ''}")
     print(f"{num_failed} of {len(seeds)} pairs failed, in {time.process_time():.1f} CPU s")
-    return int(num_failed > 0)
+    return int(num_failed > 0 or has_too_many)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,10 @@ from pairs.jobs import SHARED, Job, Machine
 from pairs.runs import Outcome, run_job
 
 TOLERANCE = 0.05
+# A link is fast if it uploads the model within this many steps.
+FAST_UPLOAD_STEPS = 10
+# A healthy machine on such a link must bring this share of the gain that its speed promises.
+MIN_GAIN = 0.85
 
 
 class Pair(NamedTuple):
@@ -35,18 +39,32 @@ def problems_of(pair: Pair) -> list[str]:
         return ["stuck: the run without the extra learner never saved its model"]
     if pair.with_extra.seconds == math.inf:
         return ["stuck: the run with the extra learner never saved its model"]
-    return [*_check_time(pair), *_check_work(pair), *_check_datasets(pair)]
+    return [*_check_time(pair), *_check_gain(pair), *_check_work(pair), *_check_datasets(pair)]
 
 
 def excess_seconds(pair: Pair) -> float:
-    """Return the delay beyond the tolerance and the time to repeat the work that died with the extra learner."""
-    repeat_seconds = pair.with_extra.interrupted[-1] / pair.job.examples_per_second
-    return pair.with_extra.seconds - (1 + TOLERANCE) * pair.without.seconds - repeat_seconds
+    """Return the delay beyond the tolerance."""
+    return pair.with_extra.seconds - (1 + TOLERANCE) * pair.without.seconds
 
 
 def _check_time(pair: Pair) -> Iterator[str]:
     if pair.extra.dataset == SHARED and excess_seconds(pair) > 0:
         yield f"later: the job took {pair.with_extra.seconds / pair.without.seconds:.2f} times as long"
+
+
+def _check_gain(pair: Pair) -> Iterator[str]:
+    """A healthy machine on a fast link shortens the job, or adds its work to a run by steps."""
+    job, extra, without, outcome = pair
+    if extra.incident or extra.dataset != SHARED or extra.upload_seconds > FAST_UPLOAD_STEPS * job.step_seconds:
+        return
+    seconds_left = job.ideal_seconds - extra.start_seconds
+    seconds_together = seconds_left * job.with_machine(extra).ideal_seconds / job.ideal_seconds
+    promised_seconds = seconds_left - seconds_together
+    if -MIN_GAIN * promised_seconds < excess_seconds(pair) <= 0:
+        yield f"no gain: it saved {without.seconds - outcome.seconds:.0f} of {promised_seconds:.0f} s"
+    promised_work = seconds_together * extra.examples_per_second
+    if job.unit == "steps" and outcome.merged[-1] < MIN_GAIN * promised_work - TOLERANCE * sum(outcome.merged):
+        yield f"no gain: it added {outcome.merged[-1]} of {promised_work:.0f} examples"
 
 
 def missing_work(pair: Pair) -> float:
@@ -78,6 +96,12 @@ def _check_datasets(pair: Pair) -> Iterator[str]:
             yield f"left out: {dataset.num_unread} examples of the {name} data were not merged"
         if job.unit != "epochs" and len(readers) == 1:
             (learner_id,) = dataset.learner_ids
-            num_kept = outcome.trained[learner_id] - outcome.interrupted[learner_id]
-            if outcome.merged[learner_id] < (1 - TOLERANCE) * num_kept:
-                yield f"left out: {outcome.merged[learner_id]} of {num_kept} examples of the {name} data were merged"
+            if missing_own_work(outcome, learner_id) > 0:
+                merged, trained = outcome.merged[learner_id], outcome.trained[learner_id]
+                yield f"left out: {merged} of {trained} examples of the {name} data were merged"
+
+
+def missing_own_work(outcome: Outcome, learner_id: int) -> float:
+    """Return by how many examples a learner's merged work falls short of what survived its incident."""
+    num_kept = outcome.trained[learner_id] - outcome.interrupted[learner_id]
+    return (1 - TOLERANCE) * num_kept - outcome.merged[learner_id]

@@ -1,75 +1,148 @@
-"""The cases in which another machine may make a job worse. `docs/tuning.md` states them, and each has a bound."""
+"""The cases in which another machine may make a job worse, as `docs/tuning.md` states them.
+
+Each needs its cause on the tape. It excuses what the tape shows, up to what the machines and their links can explain.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Collection, Iterable
 
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, relative_size
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, RETURN_SECONDS
-from pairs.checks import Pair, excess_seconds, missing_work
-from pairs.jobs import SHARED, Machine
+from hf_diloco.protocol.wait_reason import WaitReason
+from pairs.checks import Pair, excess_seconds, missing_own_work, missing_work
+from pairs.jobs import Machine
+from pairs.runs import Outcome, Waited
+
+_MAX_SHARE = 0.05
+# The share says little about fewer pairs, because four seeds have the same job.
+_MIN_PAIRS = 100
+
+_FOR_UPLOADS = (WaitReason.DELIVERY, WaitReason.HELD_DATA, WaitReason.FINAL_UPDATES)
+_FOR_RETURNS = (WaitReason.ONLY_READER, WaitReason.RESTART)
+
+
+def are_too_many(num_excused: int, num_pairs: int) -> bool:
+    """Return whether exceptions have become too common."""
+    return num_excused > _MAX_SHARE * max(num_pairs, _MIN_PAIRS)
 
 
 def exception_for(pair: Pair, problem: str) -> str | None:
-    """Return the exception whose bound covers a problem, if there is one. The bounds do not add up."""
-    if problem.startswith(("less work", "left out")) and _was_abandoned(pair):
+    """Return the exception that explains a problem, if there is one. Exceptions do not add up."""
+    kind = problem.partition(":")[0]
+    if kind in ("less work", "left out") and _was_abandoned(pair):
         return "the readers of a dataset were away for too long"
-    if problem.startswith("later"):
-        excess, bounds = excess_seconds(pair), _allowed_seconds(pair)
-    elif problem.startswith("less work"):
-        excess, bounds = missing_work(pair), _allowed_examples(pair)
-    else:
-        return None
-    return next((name for name, bound in bounds.items() if excess <= bound), None)
+    if kind == "left out" and _was_apart(pair):
+        return "a site was too far apart to be averaged"
+    if kind == "less work" and missing_work(pair) <= _examples_omitted_by_steps(pair):
+        return "a run by steps counts steps, not work"
+    if kind == "later":
+        return next((name for name, seconds in _explained_seconds(pair) if excess_seconds(pair) <= seconds), None)
+    return None
+
+
+def _explained_seconds(pair: Pair) -> Iterable[tuple[str, float]]:
+    job, extra, _, outcome = pair
+    extra_id = len(job.machines)
+    fragment_seconds = max(_upload_seconds(pair, who, 1 / job.num_fragments) for who in range(extra_id + 1))
+    yield "the last uploads are timed to within a fragment", fragment_seconds
+    if outcome.merged[extra_id] and any(machine.incident for machine in job.machines):
+        yield "it took over from an absent learner", _upload_seconds(pair, extra_id)
+    if extra.incident is None:
+        return
+
+    repeat_seconds = outcome.interrupted[extra_id] / job.examples_per_second if extra_id in outcome.left_at else 0.0
+    yield "its unmerged work was repeated", repeat_seconds
+    gone_at = outcome.left_at.get(extra_id, extra.incident.at_seconds + extra.incident.away_seconds)
+    for learner_id in range(extra_id):
+        if _spared_at(outcome, learner_id) <= gone_at:
+            yield "the others had left the rest to it", repeat_seconds + _upload_seconds(pair, learner_id)
+    waited_seconds = _seconds_of(_waits(outcome, extra_id, set(WaitReason)), since=extra.incident.at_seconds)
+    if extra.incident.kind != "quit":
+        timeout = max(SyncerConfig.finish_wait_seconds, IDLE_STEPS * job.step_seconds)
+        yield "the end waits for a silent learner", repeat_seconds + min(waited_seconds, timeout)
+    if extra.incident.kind == "pause" and outcome.merged[extra_id] == outcome.trained[extra_id]:
+        yield "the end waits for an evaluation", min(waited_seconds, extra.incident.away_seconds)
+
+
+def _upload_seconds(pair: Pair, learner_id: int, model_share: float = 1.0) -> float:
+    """Return the wait for a learner's updates after the other run had ended, up to the time of this transfer."""
+    machine = pair.job.with_machine(pair.extra).machines[learner_id]
+    waited_seconds = _seconds_of(_waits(pair.with_extra, learner_id, _FOR_UPLOADS), since=pair.without.seconds)
+    return min(waited_seconds, model_share * _round_trip_seconds(machine))
 
 
 def _was_abandoned(pair: Pair) -> bool:
-    """Return whether the run has ended after waiting in vain for the learners that could have completed it."""
-    job, extra, _, outcome = pair
-
-    def is_overdue(machine: Machine) -> bool:
-        if not machine.is_interrupted:
-            return False
-        kind, at_seconds, away_seconds = machine.incident
-        wait_seconds = SyncerConfig.finish_wait_seconds if kind == "crash" else RETURN_SECONDS
-        return machine.stays and wait_seconds <= min(away_seconds, outcome.seconds - at_seconds)
-
-    if extra.dataset != SHARED and job.unit == "epochs":
-        return is_overdue(extra) or all(map(is_overdue, job.machines))
-    return bool(extra.incident) and extra.incident.kind == "quit" and all(map(is_overdue, job.machines))
+    """Return whether the run has waited in vain for a learner, and lacks only the data of such learners."""
+    outcome = pair.with_extra
+    overdue = {
+        wait.learner_id
+        for wait in outcome.waits
+        if wait.reason in _FOR_RETURNS
+        and wait.ended_at + 1 >= outcome.left_at.get(wait.learner_id, math.inf) + RETURN_SECONDS
+    }
+    incomplete = [dataset for dataset in outcome.coverage.values() if dataset.num_unread]
+    return bool(overdue) and all(overdue.intersection(dataset.learner_ids) for dataset in incomplete)
 
 
-def _allowed_seconds(pair: Pair) -> dict[str, float]:
-    job, extra, _, outcome = pair
-    used = [one for one, merged in zip(job.with_machine(extra).machines, outcome.merged, strict=True) if merged]
-    bounds = {}
-    if outcome.merged[-1] and any(machine.incident for machine in job.machines):
-        bounds["it took over from an absent learner"] = _round_trip_seconds([extra])
-    if extra.incident:
-        bounds["the others had left the rest to it"] = _round_trip_seconds(job.machines)
-    bounds["the last uploads are timed to within a fragment"] = _round_trip_seconds(used) / job.num_fragments
-    if extra.incident and extra.incident.kind != "quit":
-        timeout = max(SyncerConfig.finish_wait_seconds, IDLE_STEPS * job.step_seconds)
-        bounds["the end waits for a silent learner"] = timeout
-    if extra.incident and extra.incident.kind == "pause" and outcome.merged[-1] == outcome.trained[-1]:
-        bounds["the end waits for an evaluation"] = extra.incident.away_seconds
-    return bounds
+def _was_apart(pair: Pair) -> bool:
+    """Return whether the only readers of datasets lack no more than what was discarded as too far apart."""
+    outcome = pair.with_extra
+    readers = [dataset.learner_ids[0] for dataset in outcome.coverage.values() if len(dataset.learner_ids) == 1]
+    return pair.job.unit != "epochs" and all(
+        missing_own_work(outcome, who) <= _num_discarded(outcome, who, DiscardReason.APART) for who in readers
+    )
 
 
-def _allowed_examples(pair: Pair) -> dict[str, float]:
+def _examples_omitted_by_steps(pair: Pair) -> float:
+    """Return what the others could not train while the extra machine used up the steps, less what that one added."""
     job, extra, without, outcome = pair
     if job.unit != "steps":
-        return {}
-    uploading = [machine for machine in job.machines if machine.upload_seconds > extra.upload_seconds]
-    num_omitted = sum(machine.examples_per_second * _round_trip_seconds([machine]) for machine in uploading)
-    absent = [machine for machine in job.machines if machine.incident]
-    num_omitted += sum(machine.examples_per_second * machine.incident.away_seconds for machine in absent)
-    # The run ends when its fastest learner has taken the steps, so a faster one leaves the others less time.
-    num_overtaken = sum(without.merged) * max(1 - job.with_machine(extra).num_examples / job.num_examples, 0)
-    return {"a run by steps counts steps, not work": num_overtaken + num_omitted + outcome.interrupted[-1]}
+        return 0.0
+    # A faster machine leaves the others less time for each of its steps.
+    overtaken_seconds = outcome.trained[-1] / extra.batch_size * max(job.step_seconds - extra.step_seconds, 0)
+    num_omitted = 0.0
+    for learner_id, machine in enumerate(job.machines):
+        seconds = overtaken_seconds
+        if machine.incident and machine.incident.at_seconds < outcome.seconds:
+            seconds += machine.incident.away_seconds
+        if _spared_at(outcome, learner_id) < outcome.seconds:
+            seconds += min(outcome.seconds - _spared_at(outcome, learner_id), _round_trip_seconds(machine))
+        num_lost = outcome.interrupted[learner_id] + _num_discarded(outcome, learner_id, DiscardReason.SLOW_LINK)
+        num_omitted += min(seconds * machine.examples_per_second + num_lost, without.merged[learner_id])
+    return num_omitted - outcome.merged[-1]
 
 
-def _round_trip_seconds(machines: Iterable[Machine]) -> float:
-    """Return the longest time that one of these machines needs to upload and download the compressed model."""
-    return relative_size(SMALLEST_FORMAT) * max(one.upload_seconds + one.download_seconds for one in machines)
+def _spared_at(outcome: Outcome, learner_id: int) -> float:
+    """Return when a learner was first set aside, or the run first waited for its upload."""
+    times = [wait.began_at for wait in _waits(outcome, learner_id, _FOR_UPLOADS)]
+    times += [
+        one.at for one in outcome.losses if one.learner_id == learner_id and one.reason is DiscardReason.SLOW_LINK
+    ]
+    return min(times, default=math.inf)
+
+
+def _num_discarded(outcome: Outcome, learner_id: int, reason: DiscardReason) -> int:
+    losses = [loss for loss in outcome.losses if loss.learner_id == learner_id and loss.reason is reason]
+    return max((loss.num_examples for loss in losses), default=0)
+
+
+def _waits(outcome: Outcome, learner_id: int, reasons: Collection[WaitReason]) -> list[Waited]:
+    return [wait for wait in outcome.waits if wait.learner_id == learner_id and wait.reason in reasons]
+
+
+def _seconds_of(waits: list[Waited], since: float) -> float:
+    """Return the time after ``since`` that the waits cover. They may overlap."""
+    seconds = 0.0
+    for wait in sorted(waits, key=lambda wait: wait.began_at):
+        seconds += max(wait.ended_at - max(wait.began_at, since), 0)
+        since = max(since, wait.ended_at)
+    return seconds
+
+
+def _round_trip_seconds(machine: Machine) -> float:
+    """Return the time that a machine needs to upload and download the compressed model."""
+    return relative_size(SMALLEST_FORMAT) * (machine.upload_seconds + machine.download_seconds)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
+from typing import NamedTuple
 
 import torch
 
@@ -13,8 +14,10 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
+from hf_diloco.protocol.wait_reason import WaitReason
 from hf_diloco.simulate.virtual_run import Speed, VirtualLearner, VirtualRun
 from pairs.jobs import SHARED, Incident, Job, Machine
 
@@ -25,15 +28,36 @@ ALIVE_SECONDS = 25.0
 MAX_POLL_SHARE = 0.007
 
 
+class Waited(NamedTuple):
+    """A wait on the tape."""
+
+    learner_id: int | None
+    reason: WaitReason
+    began_at: float
+    ended_at: float
+
+
+class Loss(NamedTuple):
+    """Discarded work on the tape. The number is the total of the learner's process so far."""
+
+    learner_id: int
+    reason: DiscardReason
+    at: float
+    num_examples: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """The result of one run. The lists hold numbers of examples, by learner id."""
+    """The result of one run. The lists of numbers count examples, by learner id."""
 
     seconds: float  # until the model was saved; infinite if it never was
     trained: list[int]
     merged: list[int]
     interrupted: list[int]  # not merged in every fragment when an incident ended the learner's process
     coverage: dict[str, Coverage]
+    waits: list[Waited]
+    losses: list[Loss]
+    left_at: dict[int, float]
     log: list[str]
 
     def __str__(self) -> str:
@@ -87,6 +111,9 @@ class JobRun(VirtualRun):
         machines = job.machines
         self.models = [RandomWalk(learner_id, job.num_fragments) for learner_id in range(len(machines))]
         self.log: list[str] = []
+        self.waits: list[Waited] = []
+        self.losses: list[Loss] = []
+        self.left_at: dict[int, float] = {}
         self.interrupted = [0] * len(machines)
         self._job = job
         self._specs = [_data_spec(job, machine) for machine in machines]
@@ -95,6 +122,7 @@ class JobRun(VirtualRun):
             num_fragments=job.num_fragments,
             total_steps=job.length if job.unit in ("steps", "recipe steps") else None,
             recipe_learners=1 if job.unit == "recipe steps" else None,
+            recipe_batch_size=machines[0].batch_size if job.unit == "recipe steps" else None,
             total_tokens=job.length if job.unit == "tokens" else None,
         )
         speeds = [_speed(job, machine) for machine in machines]
@@ -163,9 +191,18 @@ class JobRun(VirtualRun):
         super().receive(learner, message, payload)
 
     def _log(self, kind: str, **fields) -> None:
+        if kind == "leave":
+            self.left_at.setdefault(fields["learner_id"], self.now)
+        elif kind == "discarded":
+            reason = DiscardReason(fields["reason"])
+            self.losses.append(Loss(fields["learner_id"], reason, self.now, fields["tokens_discarded"]))
         if kind == "round":
             updates = [(one["learner_id"], one["steps"], one["wire_format"]) for one in fields["participants"]]
             self.log.append(f"{self.now:9.1f} merge of fragment {fields['fragment_index']}: {updates}")
+        elif kind == "waited":
+            learner_id, reason, seconds = fields["learner_id"], fields["reason"], fields["lasted_seconds"]
+            self.waits.append(Waited(learner_id, WaitReason(reason), self.now - seconds, self.now))
+            self.log.append(f"{self.now:9.1f} waited {seconds:.1f} s for learner {learner_id}: {reason}")
         elif kind in ("begin", "leave", "warning", "refusal", "discarded"):
             self.log.append(f"{self.now:9.1f} {kind} {fields}")
 
@@ -189,6 +226,9 @@ def run_job(job: Job) -> Outcome:
         merged=[run.syncer.ledger.account(learner_id).tokens_merged for learner_id in range(len(job.machines))],
         interrupted=run.interrupted,
         coverage={one.dataset: one for one in run.syncer.data.coverage()},
+        waits=run.waits,
+        losses=run.losses,
+        left_at=run.left_at,
         log=run.log,
     )
 

@@ -1,12 +1,14 @@
-"""Runs a few pairs: one for each fault that they are known to find, and some random ones."""
+"""Runs a pair for each fault that the pairs are known to find, and tests their checks."""
 
 from dataclasses import replace
 
 import pytest
 
+from hf_diloco.protocol.wait_reason import WaitReason
 from pairs.checks import problems_of, run_pair
-from pairs.exceptions import exception_for
+from pairs.exceptions import are_too_many, exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair
+from pairs.runs import Waited
 
 pytestmark = pytest.mark.fast
 
@@ -59,16 +61,35 @@ def test_end_waits_for_a_long_evaluation_of_the_learner_that_holds_most_of_the_w
     assert pair.with_extra.merged == pair.with_extra.trained
 
 
-def test_exception_covers_only_a_delay_within_its_bound():
+def delayed(pair, seconds, waits):
+    return pair._replace(with_extra=replace(pair.with_extra, seconds=pair.without.seconds + seconds, waits=waits))
+
+
+@pytest.mark.parametrize(
+    ("delay", "awaited", "wait_seconds", "is_excused"),
+    [(50, 1, 50, True), (50, 1, 30, False), (50, 0, 50, False), (80, 1, 80, False)],
+    ids=["explained", "shorter wait", "other learner", "beyond the timeout"],
+)
+def test_exception_excuses_only_the_wait_on_the_tape(delay, awaited, wait_seconds, is_excused):
     pair = checked_pair(NEAR, replace(NEAR, incident=Incident("crash", at_seconds=0.5)))
-    for delay, is_covered in (50, True), (80, False):
-        later = pair._replace(with_extra=replace(pair.with_extra, seconds=pair.without.seconds + delay))
-        (problem,) = problems_of(later)
-        assert bool(exception_for(later, problem)) == is_covered
+    later = delayed(pair, delay, [Waited(awaited, WaitReason.RECONNECTION, 200, 200 + wait_seconds)])
+    (problem,) = problems_of(later)
+    assert bool(exception_for(later, problem)) == is_excused
 
 
-# In the last pair, the shared format is too large for the slow links while their learners stand by.
-@pytest.mark.parametrize("seed", [40, 41, 4203])
-def test_random_pair(seed):
-    pair = run_pair(*draw_pair(seed))
+def test_equal_machine_on_a_fast_link_must_nearly_halve_the_time():
+    pair = checked_pair(NEAR, NEAR)
+    slower = pair._replace(with_extra=replace(pair.with_extra, seconds=1.3 * pair.with_extra.seconds))
+    (problem,) = problems_of(slower)
+    assert problem.startswith("no gain")
+    assert exception_for(slower, problem) is None
+
+
+def test_at_most_one_pair_in_twenty_may_need_an_exception():
+    assert not are_too_many(15, 300)
+    assert are_too_many(16, 300)
+
+
+def test_slow_links_stand_by_although_the_shared_format_is_too_large_for_them():
+    pair = run_pair(*draw_pair(4203))
     assert problems_of(pair) == [], str(pair)

@@ -3,7 +3,7 @@
 import pytest
 
 from pairs import pins
-from pairs.checks import run_pair
+from pairs.checks import problems_of, run_pair
 from pairs.jobs import SEEDS_PER_JOB, draw_pair
 
 
@@ -15,6 +15,7 @@ def test_job_keeps_its_time_and_merged_work(first_seed):
         pair = run_pair(*draw_pair(seed))
         remedy = "If the change is deliberate, run `python tests/pairs pinned --update`, and say why in the commit."
         assert pins.drifts(stored[seed], pins.Pin.of(pair)) == [], f"seed {seed}: {pair}\n{remedy}"
+        assert problems_of(pair) == [], f"seed {seed}: {pair}"
 
 
 @pytest.mark.fast
