@@ -31,15 +31,38 @@ REVERTS = {
     ),
 }
 
+# These delay both runs of a pair alike, so only the pins can notice them.
+SLOWDOWNS = {
+    "every step takes 30 % longer": (
+        "simulate/virtual_learner.py",
+        "self.speed.vary(seconds, self._step_jitter)",
+        "self.speed.vary(1.3 * seconds, self._step_jitter)",
+    ),
+    "every run waits out finish_wait_seconds": (
+        "protocol/syncer/waits.py",
+        "if not needed and not self._ending.expects_checkpoints:",
+        "if True:",
+    ),
+}
+
 
 @pytest.mark.parametrize("test", REVERTS)
 def test_job_is_later_without_the_rule(tmp_path, test):
-    source, old, new = REVERTS[test]
+    assert "later: the job took" in failure_of(f"test_pairs.py::{test}", tmp_path, *REVERTS[test])
+
+
+@pytest.mark.parametrize("slowdown", SLOWDOWNS)
+def test_pins_notice_the_slowdown(tmp_path, slowdown):
+    assert "drift: seconds" in failure_of("test_pins.py", tmp_path, *SLOWDOWNS[slowdown])
+
+
+def failure_of(tests, tmp_path, source, old, new):
+    """Run tests on an edited copy of the source until one fails, and return their output."""
     package = shutil.copytree(HERE.parents[1] / "src" / "hf_diloco", tmp_path / "hf_diloco")
     text = (package / source).read_text()
     assert text.count(old) == 1, "the source has changed: update this case"
     (package / source).write_text(text.replace(old, new))
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", f"{HERE / 'test_pairs.py'}::{test}"]
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-x", HERE / tests]
     result = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True)
     assert result.returncode == pytest.ExitCode.TESTS_FAILED, result.stdout + result.stderr
-    assert "later: the job took" in result.stdout
+    return result.stdout

@@ -14,7 +14,8 @@ def test_job_keeps_its_time_and_merged_work(first_seed):
     for seed in range(first_seed, first_seed + SEEDS_PER_JOB):
         pair = run_pair(*draw_pair(seed))
         remedy = "If the change is deliberate, run `python tests/pairs pinned --update`, and say why in the commit."
-        assert pins.drifts(stored[seed], pins.Pin.of(pair)) == [], f"seed {seed}: {pair}\n{remedy}"
+        drifts = pins.drifts(stored[seed], pins.Pin.of(pair))
+        assert not drifts, "\n".join([*drifts, f"seed {seed}: {pair}", remedy])
         assert problems_of(pair) == [], f"seed {seed}: {pair}"
 
 

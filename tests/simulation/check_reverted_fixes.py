@@ -16,6 +16,7 @@ pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 SEEDS = "0:1000"  # the first 200 usually suffice, but any change of timing gives each seed another schedule
+SEEDS_OF_CI = "0:121"
 
 
 class Edit(NamedTuple):
@@ -91,10 +92,60 @@ REVERTS = {
     ),
 }
 
+RECIPE_STEP = "self.first_step + done.examples.total / self.batch_size"
+
+# Moderate faults, which a check with a wide tolerance would miss.
+MUTATIONS = {
+    "a recipe ends 20 % early": ("budget: missed", Edit("protocol/length.py", RECIPE_STEP, f"{RECIPE_STEP} / 0.8")),
+    "a recipe trains 25 % too long": (
+        "budget: exceeded",
+        Edit("protocol/length.py", RECIPE_STEP, f"{RECIPE_STEP} / 1.25"),
+    ),
+    "final updates are dropped": (
+        "without a cause",
+        Edit(
+            "protocol/syncer/rounds.py",
+            "if update.steps == 0 or update.tokens == 0:",
+            "if update.steps == 0 or update.tokens == 0 or self.phase is RunPhase.DRAINING:",
+        ),
+    ),
+    "a learner is set aside halfway, regardless of its link": (
+        "cause: the link",
+        Edit(
+            "protocol/syncer/standings.py",
+            "if self._has_slow_link(member) and member.throughput.is_settled:",
+            "if member.learner_id == 1 and self._workload.share_left(member) < 0.5 and self._substitutes(member, now):",
+        ),
+    ),
+    "the run ends with its first dataset": (
+        "early end:",
+        Edit(
+            "data/leases/ledger.py", "is_complete=not unfinished", "is_complete=len(unfinished) < len(self._datasets)"
+        ),
+        Edit("data/leases/ledger.py", "is_complete=all(", "is_complete=any("),
+    ),
+    "a site gets no time to return": (
+        "early end:",
+        Edit("data/leases/ledger.py", "seconds = RETURN_SECONDS if", "seconds = 0 if"),
+    ),
+    "the schedule stops at 80 %": (
+        "schedule:",
+        Edit("learner/scheduler_steps.py", "max(min(step, total - 1), 0)", "min(step, int(0.8 * total))"),
+    ),
+}
+
 
 @pytest.mark.parametrize("bug", REVERTS)
 def test_random_seeds_find_the_bug(tmp_path, bug):
-    problem, *edits = REVERTS[bug]
+    expect_problem(tmp_path, SEEDS, *REVERTS[bug])
+
+
+@pytest.mark.parametrize("mutation", MUTATIONS)
+def test_seeds_of_ci_find_the_mutation(tmp_path, mutation):
+    expect_problem(tmp_path, SEEDS_OF_CI, *MUTATIONS[mutation])
+
+
+def expect_problem(tmp_path, seeds, problem, *edits):
     package = shutil.copytree(HERE.parents[1] / "src" / "hf_diloco", tmp_path / "hf_diloco")
     for edit in edits:
         text = (package / edit.source).read_text()
@@ -104,11 +155,11 @@ def test_random_seeds_find_the_bug(tmp_path, bug):
         sys.executable,
         HERE,
         *(["endings"] if problem == "ending:" else []),
-        SEEDS,
+        seeds,
         "--quiet",
         "--until",
         problem,
     ]
     result = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True)
     print(result.stdout)
-    assert problem in result.stdout, result.stderr
+    assert any("FAILED" in line and problem in line for line in result.stdout.splitlines()), result.stderr
