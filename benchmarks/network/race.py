@@ -1,124 +1,188 @@
-"""Measure how much sooner than one machine DDP, torchft's DiLoCo and hf-diloco give a model of equal quality.
+"""Race DDP, torchft and hf-diloco on machines that crash, and compare their efficiency at equal quality.
 
-    python benchmarks/network/race.py --peer-python VENV/bin/python --results new.jsonl
+Three machines pre-train a byte-level Llama with a recipe for one machine. Each is a network namespace behind its own
+link. So is a fourth host, which never fails, and runs the rendezvous store, the lighthouse or the syncer. Fast links
+are unlimited. On slow ones, a round trip between two hosts takes 50 ms. Batches are slowed by sleeping, so that all
+hosts fit on two cores.
 
-Two machines pre-train a byte-level Llama on equal tokens. Each is a network namespace with one training thread, behind
-its own link of 100 Mbit/s. So is the third host, which runs the syncer or torchft's lighthouse. A round trip between
-any two hosts takes 50 ms. Batches are padded, so that all three hosts fit on two cores. Needs root, gcc, iproute2 and
-idle cores. VENV has this project's libraries, torchft 0.2.0, and OpenTelemetry 1.39, which it can still import. Runs
-that are in the results are not repeated.
+Every system gets the same kills, so a slower one does not get more of them. A kill is a SIGKILL of all processes of a
+machine, which closes their connections. The machine is replaced after 20 s. Libraries are imported ahead of time, and
+each new training process sleeps 5 s instead. That includes the workers that torchrun restarts on the other machines.
+"DDP, instant starts" omits this sleep, to show what it costs. The clock stops when the first machine saves the model.
 
-All systems use the learning rate that is best for one machine on seed 0. torchft also gets the best of several settings
-on that seed, while hf-diloco uses its defaults. DDP sends its gradients in bf16.
+The efficiency is the time that one reliable machine needs for the same held-out loss, divided by the time that the
+three machines were up. All systems use the learning rate that is best for one machine on seed 0. torchft's DiLoCo also
+gets the best of several settings on that seed, while hf-diloco uses its defaults.
 
-The clock starts when both machines have loaded the model and the data, and stops when the first has saved the final
-model. The order of the systems alternates between seeds.
+Needs root, gcc, iproute2, idle cores, torchft 0.2.0, and OpenTelemetry 1.39, which torchft can still import. A stored
+run is repeated only if its code has changed. All runs together take about an hour.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import importlib.util
 import os
 import sys
+import tempfile
 from collections.abc import Callable
-from dataclasses import asdict, replace
 from functools import partial
+from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
-from race_runs import ALONE, TUNING_SEED, Entry, Result, run
+from race_machine import loss_alone
+from race_results import RESULTS, Result, read_results, store_result
+from race_runs import run
+from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, FAST, LINKS, SLOW, START_SECONDS, Entry, Settings, draw_kills
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
 from equal_quality import equivalent_share
+from source_stamp import files_used_by, package_files, source_stamp
 
-Settings = dict[str, Any]
 Measure = Callable[[Entry], Result]
 
-RESULTS = Path(__file__).with_name("race_results.jsonl")
-SYSTEMS = ["DDP", "torchft", "hf-diloco"]
-SEEDS = [1, 2]
-NUM_STEPS = 200
-LEARNING_RATES = (5e-4, 1e-3, 2e-3, 4e-3)
-TORCHFT_SETTINGS = [
-    {"interval": 16, "delay": 2, "alpha": 0.5, "momentum": 0.5},
-    {"interval": 16, "delay": 2, "alpha": 0.5, "momentum": 0.2},
-    {"interval": 16, "delay": 0, "alpha": 0.0, "momentum": 0.5},
+
+class System(NamedTuple):
+    """A competitor, with the file that runs it and the settings among which it may choose."""
+
+    file: str
+    candidates: list[Settings]
+    links: tuple[str, ...] = (FAST, SLOW)
+
+
+# The peers' timeouts suit frequent failures. By default, torchrun waits 15 s for a dead machine and then 30 s for
+# another one, and torchft waits 5 s for a dead replica.
+_DDP = {
+    "rendezvous": "keep_alive_interval=1,keep_alive_max_attempt=3,last_call_timeout=2",
+    "timeout_seconds": 10,
+    "checkpoint_steps": 1,
+}
+_TORCHFT = {
+    "lighthouse": {"heartbeat_timeout_ms": 1000, "join_timeout_ms": 10_000, "quorum_tick_ms": 100},
+    "timeout_seconds": 5,
+}
+_TORCHFT_DILOCO = [
+    {"interval": 16, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5},
+    {"interval": 8, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5},
+    {"interval": 8, "delay": 1, "alpha": 0.5, "outer_lr": 0.7, "momentum": 0.8},
 ]
+ALONE, OURS = "One machine", "hf-diloco"
+SYSTEMS = {
+    "DDP": System("race_ddp.py", [_DDP]),
+    "DDP, instant starts": System("race_ddp.py", [_DDP | {"start_seconds": 0}], (FAST,)),
+    "torchft, every step": System("race_torchft.py", [_TORCHFT], (FAST,)),
+    "torchft, DiLoCo": System("race_torchft.py", [_TORCHFT | own for own in _TORCHFT_DILOCO]),
+    OURS: System("race_diloco.py", [{"syncer": "--recipe-learners 1"}]),
+}
+TUNING_SEED, SEED = 0, 1
+NUM_STEPS, NUM_KILLS = 400, 5
+LEARNING_RATES = (1e-3, 2e-3, 4e-3)
 
 
-def read_results(path: Path) -> list[Result]:
-    records = map(json.loads, path.read_text().splitlines() if path.exists() else [])
-    return [Result(**record | {"entry": Entry(**record["entry"])}) for record in records]
+def source_of(system: str) -> str:
+    """Return the stamp of the code on which a system's results depend."""
+    folder = Path(__file__).parent
+    if system == ALONE:
+        return source_stamp(files_used_by(folder / "race_machine.py"))
+    files = [folder / SYSTEMS[system].file, folder / "long_path.c", *files_used_by(folder / "race_runs.py")]
+    stamp = source_stamp(files + package_files() if system == OURS else files)
+    return f"{stamp}, torchft {version('torchft')}" if system.startswith("torchft") else stamp
 
 
-def recorded_run(path: Path, peer_python: Path | None, entry: Entry) -> Result:
-    """Return the result of a run, after making and recording it if it is missing."""
+def recorded_run(path: Path, directory: Path, entry: Entry) -> Result:
+    """Return the result of a run, after making and storing it if it is missing or from other code."""
+    source = source_of(entry.system)
     for result in read_results(path):
-        if result.entry == entry:
+        if (result.entry, result.source) == (entry, source):
             return result
-    result = run(entry, peer_python)
-    traffic = f"{result.num_bytes / 1e6:.0f} MB, {result.num_batches} batches"
-    print(f"{entry}: loss {result.loss:.3f} after {result.seconds:.1f} s, {traffic}", flush=True)
-    with path.open("a") as file:
-        print(json.dumps(asdict(result)), file=file)
+    if entry.system == ALONE:
+        result = Result(entry, source, loss_alone(entry))
+    else:
+        system = importlib.import_module(Path(SYSTEMS[entry.system].file).stem)
+        result = run(system, entry, source, Path(tempfile.mkdtemp(prefix=f"{system.__name__}-", dir=directory)))
+    print(f"{entry}: loss {result.loss:.3f}", flush=True)
+    store_result(path, result)
     return result
 
 
 def tune(system: str, steps: int, measure: Measure) -> Settings:
     """Return the settings that a system races with."""
-
-    def best(tuned: str, candidates: list[Settings]) -> Settings:
-        return min(candidates, key=lambda settings: measure(Entry(tuned, settings, steps, TUNING_SEED)).loss)
-
-    recipe = best(ALONE, [{"learning_rate": rate} for rate in LEARNING_RATES])
-    return best(system, [recipe | own for own in TORCHFT_SETTINGS]) if system == "torchft" else recipe
-
-
-def speedup(result: Result, measure: Measure) -> float:
-    """Return the speedup at equal quality over one machine with the same seed."""
-    alone = replace(result.entry, system=ALONE, settings=tune(ALONE, result.entry.steps, measure))
-    share = equivalent_share(result.loss, lambda part: measure(replace(alone, steps=round(part * alone.steps))).loss)
-    return share * measure(alone).seconds / result.seconds
+    if system == ALONE:
+        candidates = [{"learning_rate": rate} for rate in LEARNING_RATES]
+    else:
+        recipe = tune(ALONE, steps, measure)
+        candidates = [recipe | own for own in SYSTEMS[system].candidates]
+    if len(candidates) == 1:
+        return candidates[0]
+    return min(candidates, key=lambda settings: measure(Entry(system, settings, steps, TUNING_SEED)).loss)
 
 
-def race(systems: list[str], steps: int, seeds: list[int], measure: Measure) -> str:
-    """Run the systems, and return a Markdown table with the results of each seed."""
-    settings = {system: tune(system, steps, measure) for system in (ALONE, *systems)}
-    results: dict[str, list[Result]] = {system: [] for system in settings}
-    for index, seed in enumerate(seeds):
-        for system in list(settings)[:: -1 if index % 2 else 1]:
-            results[system].append(measure(Entry(system, settings[system], steps, seed)))
-    columns: dict[str, Callable[[Result], str]] = {
-        "Seconds": lambda one: f"{one.seconds:.0f}",
-        "Of which starting": lambda one: f"{one.start_seconds:.0f}",
-        "MB": lambda one: f"{one.num_bytes / 1e6:.0f}",
-        "Loss": lambda one: f"{one.loss:.3f}",
-        "Speedup at equal quality": lambda one: f"{speedup(one, measure):.2f}",
-    }
-    rows = [["System", *columns], ["---", *["--:"] * len(columns)]]
-    for system, runs in results.items():
-        rows.append([system, *(", ".join(map(cell, runs)) for cell in columns.values())])
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+def efficiency(result: Result, measure: Measure) -> float:
+    """Return the efficiency at equal quality. One machine is charged only for its start and its batches."""
+    entry = result.entry
+    recipe = tune(ALONE, entry.steps, measure)
+
+    def loss_at(share: float) -> float:
+        return measure(Entry(ALONE, recipe, round(share * entry.steps), entry.seed)).loss
+
+    num_batches = equivalent_share(result.loss, loss_at) * entry.steps * BATCHES_PER_STEP
+    return (START_SECONDS + num_batches * BATCH_SECONDS) / entry.machine_seconds(result.seconds)
+
+
+def race(options: argparse.Namespace, measure: Measure) -> list[Result]:
+    settings = {system: tune(system, options.steps, measure) for system in options.systems}
+    return [
+        measure(Entry(system, settings[system], options.steps, options.seed, links, options.kills))
+        for links in options.links
+        for system in options.systems
+        if links in SYSTEMS[system].links
+    ]
+
+
+def table(results: list[Result], measure: Measure) -> str:
+    lines = ["| Links | System | Seconds | Paused | Loss | Efficiency |", "|---|---|--:|--:|--:|--:|"]
+    for result in results:
+        entry = result.entry
+        paused_percent = 100 * result.paused_seconds / entry.machine_seconds(result.seconds)
+        cells = [entry.links, entry.system, f"{result.seconds:.0f}", f"{paused_percent:.0f}%", f"{result.loss:.3f}"]
+        lines.append(f"| {' | '.join(cells)} | {efficiency(result, measure):.2f} |")
+    return "\n".join(lines)
+
+
+def parse_options(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    parser.add_argument("--links", nargs="*", choices=LINKS, default=list(LINKS), help="without a value, only tune")
+    parser.add_argument("--seed", type=int, default=SEED)
+    parser.add_argument("--steps", type=int, default=NUM_STEPS)
+    parser.add_argument("--kills", type=int, default=NUM_KILLS)
+    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--keep", type=Path, help="a directory in which to leave the logs and files of the runs")
+    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args(arguments)
+    if options.seed == TUNING_SEED:
+        parser.error(f"Seed {TUNING_SEED} is reserved for tuning. Choose another --seed.")
+    try:
+        draw_kills(options.steps, options.seed, options.kills)
+    except ValueError as error:
+        parser.error(str(error))
+    return options
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
-    parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS, help="without a value, only tune")
-    parser.add_argument("--steps", type=int, default=NUM_STEPS)
-    parser.add_argument("--peer-python", type=Path, help="a Python with torchft")
-    parser.add_argument("--results", type=Path, default=RESULTS)
-    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if TUNING_SEED in options.seeds:
-        parser.error(f"Seed {TUNING_SEED} is reserved for tuning. Choose other --seeds.")
-    if "torchft" in options.systems and not options.peer_python:
-        parser.error("torchft needs --peer-python. To leave it out, name the other --systems.")
+    options = parse_options(sys.argv[1:])
+    if any(system.startswith("torchft") for system in options.systems) and not importlib.util.find_spec("torchft"):
+        raise SystemExit("torchft is not installed. Install it, or name only the other --systems.")
     if not options.in_namespace:
+        # The peers are forked from this process, which must therefore have no pool of threads.
+        os.environ["OMP_NUM_THREADS"] = "1"
         os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv, "--in-namespace"])
-    measure = partial(recorded_run, options.results, options.peer_python and options.peer_python.absolute())
-    print(race(options.systems, options.steps, options.seeds, measure))
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = Path(options.keep or temporary).absolute()
+        directory.mkdir(parents=True, exist_ok=True)
+        measure = partial(recorded_run, options.results, directory)
+        print(table(race(options, measure), measure))
 
 
 if __name__ == "__main__":

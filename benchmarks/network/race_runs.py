@@ -1,104 +1,90 @@
-"""Runs one system for the race (see race.py)."""
+"""Runs one system for race.py, kills its machines, and measures what its processes leave behind."""
 
 from __future__ import annotations
 
+import gc
+import itertools
 import json
-import sys
-import tempfile
-from dataclasses import dataclass
+import time
 from pathlib import Path
-from typing import Any
+from types import ModuleType
 
-import race_train
-from emulated_hosts import CLI, Hosts, emulated_hosts
-from emulated_path import Link, far_address
+import torch
+from emulated_hosts import Hosts, emulated_hosts
+from race_machine import Pass, held_out_loss, warm_up
+from race_results import Result
+from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, LINKS, MACHINES, SERVER, Entry
 
-PORT = 29500
-MACHINES, SERVER = (0, 1), 2
-SERVER_ADDRESS = f"{far_address(SERVER)}:{PORT}"
-LINK = Link(100, 25)  # of each host, so that a round trip between any two takes 50 ms
-ALONE = "One machine"
-BATCH_SECONDS = 0.15
-TUNING_SEED = 0
-_DEADLINE_SECONDS = 900.0
+# A longer gap between two batches counts as a pause, and a shorter one as the overhead of a step.
+PAUSE_SECONDS = 0.5
 
 
-@dataclass(frozen=True)
-class Entry:
-    """What is run."""
+def _drive(system: ModuleType, hosts: Hosts, entry: Entry, began_at: float) -> None:
+    """Start, kill and replace the machines until one of them has saved the model."""
+    patience_seconds = 300 + entry.steps * BATCHES_PER_STEP * BATCH_SECONDS
 
-    system: str
-    settings: dict[str, Any]
-    steps: int
-    seed: int
+    def has_model() -> bool:
+        return any(hosts.directory.glob("*.model"))
 
-    @property
-    def is_timed(self) -> bool:
-        """Whether the links are limited and the batches padded. A synchronous system's loss depends on neither."""
-        return self.seed != TUNING_SEED
+    def wait_for_clock(seconds: float) -> None:
+        hosts.wait_until(lambda: time.monotonic() >= began_at + seconds, "the clock", patience_seconds)
 
-
-@dataclass(frozen=True)
-class Result:
-    """The measurements of one run."""
-
-    entry: Entry
-    loss: float
-    seconds: float
-    num_batches: int  # trained by both machines
-    start_seconds: float = 0.0  # the part of `seconds` before the first batch
-    num_bytes: int = 0  # across the link of machine 1 in both directions, including packet headers
+    for index in MACHINES:
+        system.start_machine(hosts, index, entry)
+    for kill in entry.kills:
+        wait_for_clock(kill.at)
+        hosts.kill(kill.machine)
+        wait_for_clock(kill.replaced_at)
+        if not has_model():
+            system.start_machine(hosts, kill.machine, entry)
+    hosts.wait_until(has_model, "the model", patience_seconds)
 
 
-def _start_server(hosts: Hosts, entry: Entry, peer_python: Path | None) -> None:
-    if entry.system == "hf-diloco":
-        place = ["--listen", SERVER_ADDRESS, "--run-dir", "run"]
-        hosts.start(SERVER, [*CLI, "syncer", *place, "--expected-learners", len(MACHINES)])
-        hosts.wait_until((hosts.directory / "run" / "status.json").exists, "the syncer", _DEADLINE_SECONDS)
-    elif entry.system == "torchft":
-        flags = ["--min_replicas", len(MACHINES), "--quorum_tick_ms", 100, f"--bind={SERVER_ADDRESS}"]
-        hosts.start(SERVER, [peer_python.with_name("torchft_lighthouse"), *flags], TORCHFT_USE_OTEL="false")
+def active_seconds(passes: list[Pass]) -> float:
+    """Return the time from the first of a process's passes to the end of its last, without the pauses."""
+    gaps = [later.began_at - earlier.ended_at for earlier, later in itertools.pairwise(passes)]
+    return passes[-1].ended_at - passes[0].began_at - sum(gap for gap in gaps if gap > PAUSE_SECONDS)
 
 
-def _start_machine(hosts: Hosts, machine: int, entry: Entry, peer_python: Path | None) -> None:
-    script = [race_train.__file__, entry.system, json.dumps(entry.settings), "--machine", machine]
-    script += ["--steps", entry.steps, "--seed", entry.seed, "--batch-seconds", BATCH_SECONDS if entry.is_timed else 0]
-    variables: dict[str, object] = {"GLOO_SOCKET_IFNAME": "far"}
-    if entry.system == "hf-diloco":
-        command = [*CLI, "join", SERVER_ADDRESS, "--token-file", "run/token", "--learner-id", machine]
-        command += ["--max-restarts", 0]  # a standby process would import torch on the two cores that train
-    elif entry.system == "torchft":
-        command = [peer_python]
-        variables |= {"TORCHFT_LIGHTHOUSE": f"http://{SERVER_ADDRESS}", "TORCHFT_USE_OTEL": "false"}
-    else:
-        command = [sys.executable]
-        variables |= {"MASTER_ADDR": far_address(0), "MASTER_PORT": PORT, "WORLD_SIZE": 2, "RANK": machine}
-        variables |= {"LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
-    hosts.start(machine, [*command, *script], **variables)
+def _read_passes(path: Path) -> list[Pass]:
+    return [Pass(*json.loads(line)) for line in path.read_text().splitlines()]
 
 
-def _run_alone(entry: Entry) -> Result:
-    """Train without padding, and count only the time of the padded batches, which is in that machine's favor."""
-    machine = race_train.Machine(entry.seed, entry.settings["learning_rate"])
-    race_train.train_alone(machine, entry.steps)
-    num_batches = entry.steps * len(MACHINES)
-    return Result(entry, machine.held_out_loss(), num_batches * BATCH_SECONDS, num_batches)
+def _curve(directory: Path, began_at: float) -> list[list[float]]:
+    """Evaluate the snapshot of the oldest process in each period. A new one may not have the model yet."""
+    points = []
+    for _, paths in itertools.groupby(sorted(directory.glob("*.snapshot")), lambda path: path.name.partition("-")[0]):
+        taken_at, weights = torch.load(next(paths))
+        points.append([round(taken_at - began_at, 1), held_out_loss(weights)])
+    return points
 
 
-def run(entry: Entry, peer_python: Path | None) -> Result:
-    """Train with one system. Each machine is behind its own link, and so is the syncer or lighthouse."""
-    if entry.system == ALONE:
-        return _run_alone(entry)
-    link = LINK if entry.is_timed else None
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        reports = [directory / f"report-{machine}.json" for machine in MACHINES]
-        with emulated_hosts([link] * 3, directory) as hosts:
-            _start_server(hosts, entry, peer_python)
-            for machine in MACHINES:
-                _start_machine(hosts, machine, entry, peer_python)
-            hosts.wait_until(lambda: all(path.exists() for path in reports), "the end", _DEADLINE_SECONDS)
-            num_bytes = sum(hosts.traffic(1))
-        first, second = (json.loads(path.read_text()) for path in reports)
-        first["num_batches"] += second["num_batches"]
-        return Result(entry, **first, num_bytes=num_bytes)
+def run(system: ModuleType, entry: Entry, source: str, directory: Path) -> Result:
+    """Train with the module of a system, which has the functions ``prepare`` and ``start_machine``."""
+    warm_up()
+    # Collections in the forked processes would copy the pages that they share.
+    gc.freeze()
+    with emulated_hosts([LINKS.get(entry.links) for _ in (*MACHINES, SERVER)], directory) as hosts:
+        system.prepare(hosts, entry)
+        began_at = time.monotonic()
+        _drive(system, hosts, entry, began_at)
+        num_bytes = sum(sum(hosts.traffic(index)) for index in MACHINES)
+    ended_at, weights = min(map(torch.load, directory.glob("*.model")), key=lambda saved: saved[0])
+    loss, seconds = held_out_loss(weights), round(ended_at - began_at, 1)
+    if not entry.links:
+        return Result(entry, source, loss)
+    processes = [_read_passes(path) for path in directory.glob("*.passes") if path.stat().st_size]
+    passes = list(itertools.chain(*processes))
+    num_batches = sum(one.num_batches for one in passes)
+    return Result(
+        entry,
+        source,
+        loss,
+        seconds,
+        num_batches,
+        paused_seconds=round(entry.machine_seconds(seconds) - sum(map(active_seconds, processes)), 1),
+        overrun_seconds=round(sum(one.ended_at - one.began_at for one in passes) - num_batches * BATCH_SECONDS, 1),
+        overslept_seconds=round(sum(one.overslept_seconds for one in passes), 1),
+        num_bytes=num_bytes,
+        curve=[*_curve(directory, began_at), [seconds, loss]],
+    )

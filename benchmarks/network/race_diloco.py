@@ -1,0 +1,77 @@
+"""hf-diloco for race.py: a Trainer with the callback under `accelerate launch`. This file is also the training script.
+
+A replacement has no checkpoint, so its optimizer starts anew.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from accelerate.utils import extract_model_from_parallel
+from emulated_hosts import CLI, Hosts
+from race_machine import BATCH_SIZE, BLOCKS_PER_STEP, WARMUP_STEPS, Machine, warm_up
+from race_scenario import BATCHES_PER_STEP, MACHINES, SERVER, SERVER_ADDRESS, Entry
+from torch import Tensor, nn
+from torch.utils.data import StackDataset
+from transformers import Trainer, TrainingArguments
+
+from hf_diloco import DiLoCoCallback
+
+_IMPORT_DEADLINE_SECONDS = 600
+
+
+def prepare(hosts: Hosts, entry: Entry) -> None:
+    """Start the syncer, and let all learners and their replacements import their libraries."""
+    place = ["--listen", SERVER_ADDRESS, "--run-dir", "run"]
+    hosts.start(SERVER, [*CLI, "syncer", *place, *entry.settings["syncer"].split()])
+    hosts.wait_until((hosts.directory / "run" / "status.json").exists, "the syncer", _IMPORT_DEADLINE_SECONDS)
+    command = [sys.executable, "-m", "accelerate.commands.launch", "--num_processes=1", __file__, entry.as_argument()]
+    variables = {"HF_DILOCO_SYNCER": SERVER_ADDRESS, "HF_DILOCO_TOKEN_FILE": "run/token", "HF_DILOCO_TRANSPORT": "rpc"}
+    imported = hosts.directory / "imported"
+    for index in (*MACHINES, *(kill.machine for kill in entry.kills)):
+        hosts.start_ahead(index, command, HF_DILOCO_LEARNER_ID=index, **variables)
+        hosts.wait_until(imported.exists, "a learner's imports", _IMPORT_DEADLINE_SECONDS)
+        imported.unlink()
+
+
+def start_machine(hosts: Hosts, index: int, entry: Entry) -> None:
+    hosts.release(index)
+
+
+def train(entry: Entry) -> None:
+    machine = Machine(entry)
+
+    class SlowedTrainer(Trainer):
+        def training_step(self, model: nn.Module, inputs: dict[str, Tensor], *args: Any, **kwargs: Any) -> Tensor:
+            with machine.slowed(inputs["input_ids"]):
+                return super().training_step(model, inputs, *args, **kwargs)
+
+    args = TrainingArguments(
+        f"output-{os.getpid()}",
+        max_steps=entry.steps,
+        per_device_train_batch_size=BATCH_SIZE,
+        gradient_accumulation_steps=BATCHES_PER_STEP,
+        learning_rate=entry.settings["learning_rate"],
+        warmup_steps=WARMUP_STEPS,
+        seed=entry.seed,
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    blocks = machine.blocks[: entry.steps * BLOCKS_PER_STEP]
+    dataset = StackDataset(input_ids=blocks, labels=blocks)
+    SlowedTrainer(machine.model, args, train_dataset=dataset, callbacks=[DiLoCoCallback()]).train()
+    machine.finish()
+
+
+if __name__ == "__main__":
+    warm_up()
+    # Accelerate imports DeepSpeed here, if it happens to be installed.
+    extract_model_from_parallel(nn.Identity())
+    Path("imported").touch()
+    input()
+    train(Entry(**json.loads(sys.argv[1])))
