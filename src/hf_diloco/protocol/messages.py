@@ -409,10 +409,11 @@ class TrainedExamples:
 
 @dataclass(frozen=True, kw_only=True)
 class Leaving:
-    """Announces that the learner has stopped training, and asks for its remaining steps to be merged now."""
+    """Announces that the learner has stopped training, and asks for its remaining steps to be merged."""
 
     reason: str
     preempted: bool = False  # This repeats `Goodbye.preempted`, for which a preempted learner may have no time left.
+    seconds: float = 0.0  # It waits this long for the merges.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -655,6 +656,13 @@ class Released:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Waiting:
+    """Tells a learner that has nothing to train what the run waits for."""
+
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class Notice:
     """A warning to show in the learner's log."""
 
@@ -708,7 +716,7 @@ Message = (
     | NeedConstants | Evaluated | Leaving | Goodbye | Statistic | DataReport | DataRequest | DataLease | Alive
     | SetSchedule | ScheduleApplied | WholeSteps | TrainedExamples | OfferBase | Probe
     | Welcome | SendValues | SendProbes | SendContentKeys | Refused | Start | Ask | Evaluate | UpdateRefused
-    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | CheckpointAhead | Suspend
+    | RoundClosed | Publication | Stop | TrainUntil | Released | Notice | Waiting | CheckpointAhead | Suspend
     | ShardRoutes | Attach | Attached | ShardControl | Stay | Staying | MayEnd | AllMerged
 )  # fmt: skip
 

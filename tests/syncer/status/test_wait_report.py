@@ -1,0 +1,61 @@
+"""Tests in virtual time that a long wait reaches the status, the tape and the learners that wait."""
+
+import math
+
+import pytest
+from pairs.jobs import Incident, Job, Machine
+from pairs.runs import JobRun
+
+from hf_diloco.monitoring.formatting import brief_lines
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.status_file import Status
+
+pytestmark = pytest.mark.fast
+
+
+class LostSite(JobRun):
+    """A run whose learner 1 has its own data and is lost after 5 s. Learner 0 is done after about 20 s."""
+
+    def __init__(self, kind):
+        self.told, self.wait_events = [], []
+        fields = {"step_seconds": 1.0, "num_examples": 20, "upload_seconds": 0.0, "download_seconds": 0.0}
+        machines = Machine(**fields), Machine(**fields, dataset="own", incident=Incident(kind, 5, math.inf))
+        super().__init__(Job(unit="epochs", length=1, machines=machines, num_fragments=2))
+
+    def send(self, learner_ids, message, payload=None):
+        if isinstance(message, ms.Waiting):
+            self.told.append((learner_ids, message.text))
+        super().send(learner_ids, message, payload)
+
+    def _record(self, kind, **fields):
+        if kind in ("wait", "waited") and fields["reason"] == "only_reader":
+            self.wait_events.append(fields)
+        super()._record(kind, **fields)
+
+    def status_at(self, seconds):
+        self.run(seconds)
+        status = Status(state="training", ends_in_seconds=66)
+        self.syncer.wait_report.describe(status, self.now)
+        return status
+
+
+@pytest.mark.parametrize("kind", ["crash", "preemption"])
+def test_hour_of_waiting_for_a_lost_site_is_shown(kind):
+    run = LostSite(kind)
+    assert not run.status_at(15).waits, "the other learner still trains"
+    brief = run.status_at(27)
+    assert ([wait.reason for wait in brief.waits], brief.wait_notes, run.told) == (["only_reader"], [], [])
+
+    headline, note, *_ = brief_lines(run.status_at(45))
+    assert "left" not in headline
+    ((learner_ids, told),) = run.told
+    assert learner_ids == [0]
+    for text in (note, told):
+        assert "0:59:" in text
+        assert "hf-diloco evict RUN_DIR 1" in text
+
+    run.run(4000)
+    assert run.saved_at == pytest.approx(3605, rel=0.03)
+    began, ended = run.wait_events
+    assert began["max_seconds"] == pytest.approx(3583, abs=5)
+    assert ended["lasted_seconds"] == pytest.approx(3584, abs=5)
