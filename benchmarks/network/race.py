@@ -66,6 +66,10 @@ _TORCHFT_DILOCO = [
     {"interval": 16, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5},
     {"interval": 8, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5},
     {"interval": 8, "delay": 1, "alpha": 0.5, "outer_lr": 0.7, "momentum": 0.8},
+    {"interval": 4, "delay": 0, "alpha": 0.0, "outer_lr": 1.0, "momentum": 0.2},
+    {"interval": 8, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.6, "learning_rate": 5e-4},
+    {"interval": 4, "delay": 0, "alpha": 0.0, "outer_lr": 1.4, "momentum": 0.05},
+    {"interval": 4, "delay": 0, "alpha": 0.0, "outer_lr": 0.5, "momentum": 0.7},
 ]
 ALONE, OURS = "One machine", "hf-diloco"
 SYSTEMS = {
@@ -77,7 +81,7 @@ SYSTEMS = {
 }
 TUNING_SEED, SEED = 0, 1
 NUM_STEPS, NUM_KILLS = 400, 5
-LEARNING_RATES = (1e-3, 2e-3, 4e-3)
+LEARNING_RATES = (5e-4, 1e-3, 2e-3, 4e-3)
 
 
 def source_of(system: str) -> str:
