@@ -135,11 +135,13 @@ def test_long_run_benchmark_runs(tmp_path):
 
 
 def test_race_benchmark_runs(tmp_path):
-    output = run_benchmark("race.py --systems DDP hf-diloco --seeds 1 --steps 10 --results new", tmp_path)
+    options = "--systems DDP hf-diloco --links fast --steps 100 --kills 1 --results new"
+    output = run_benchmark(f"race.py {options}", tmp_path)
     for system in ("DDP", "hf-diloco"):
-        loss, seconds, megabytes = figures(output, f"{system}.*seed=1.: loss # after # s, # MB")
+        paused_percent, loss, efficiency = figures(output, rf"{system} \| \d+ \| #% \| # \| #")
         assert loss < UNTRAINED_LOSS
-        assert min(seconds, megabytes) > 0
+        assert 0 < efficiency < 1
+        assert 0 < paused_percent < 100
 
 
 def test_whole_job_benchmark_runs(tmp_path):

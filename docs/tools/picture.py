@@ -1,6 +1,6 @@
-"""Draw the README's picture, docs/job.svg: `python docs/tools/picture.py`. Needs matplotlib, gcc and dict-gcide.
+"""Draw the README's picture, docs/race.svg: `python docs/tools/picture.py`. Needs matplotlib.
 
-It plots the held-out loss against the clock for the LoRA recipe of benchmarks/quality/speedup.py, on home links.
+It plots the held-out loss against the clock, from the stored results of benchmarks/network/race.py.
 """
 
 import sys
@@ -9,52 +9,47 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 
 DOCS = Path(__file__).parents[1]
-sys.path.insert(0, str(DOCS.parent / "benchmarks" / "quality"))
+sys.path.insert(0, str(DOCS.parent / "benchmarks" / "network"))
 
-from quality_runs import use_one_thread  # noqa: E402
-from quality_tasks import Learner  # noqa: E402
-from speedup import RECIPES, SEEDS  # noqa: E402
-from speedup_runs import STEP_SECONDS, Job, global_loss, start_run, train_alone  # noqa: E402
+from race_results import RESULTS, Result, read_results  # noqa: E402
+from race_scenario import FAST, SLOW  # noqa: E402
 
-RECIPE, SEED = RECIPES["LoRA"], SEEDS[0]
-NUM_POINTS = 16
-LINES = {1: ("One machine", "#768390"), 2: ("Two machines", "#f59e0b"), 4: ("Four machines", "#14b8a6")}
-TEXT_COLOR = "#768390"  # readable on light and dark pages
+TITLES = {FAST: "Fast links", SLOW: "100 Mbit/s, 50 ms"}
+# These colors are readable on light and dark pages.
+TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
+COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
+LOSS_RANGE = (1.85, 3.2)
 
 
-def curve(num_machines: int) -> dict[float, float]:
-    """Return the held-out loss by the seconds since the start. The last point is that of the saved model."""
-    losses = {}
+def draw_panel(axis: plt.Axes, results: dict[str, Result]) -> None:
+    """Draw the runs on one kind of link. Each line ends in a dot at the saved model."""
+    for system, color in COLORS.items():
+        if system in results:
+            seconds, losses = zip(*results[system].curve, strict=True)
+            axis.plot(seconds, losses, "-o", markevery=[-1], markersize=5, color=color, label=system)
+    kill_times = [kill.at for kill in results["hf-diloco"].entry.kills]
+    axis.vlines(kill_times, *LOSS_RANGE, KILL_COLOR, "dotted", label="A machine is killed", linewidth=1, zorder=0)
+    axis.spines[["top", "right"]].set_visible(False)
 
-    def evaluate(step: int, learner: Learner) -> None:
-        if step % (RECIPE.num_steps // NUM_POINTS) == 0:
-            losses[step * STEP_SECONDS] = learner.held_out_loss()
 
-    if num_machines == 1:
-        train_alone(RECIPE, SEED, evaluate)
-        return losses
-    run = start_run(Job(RECIPE, num_machines, links="home"), SEED)
-    while run.saved_at is None:
-        run.run(until=run.now + RECIPE.seconds / num_machines / NUM_POINTS)
-        losses[run.saved_at or run.now] = global_loss(run, RECIPE)
-    return losses
+def draw(results: list[Result]) -> plt.Figure:
+    """Return a figure with a panel for each kind of link."""
+    colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
+    plt.rcParams.update(dict.fromkeys(colored, TEXT_COLOR))
+    figure, axes = plt.subplots(ncols=len(TITLES), figsize=(8.5, 3.2), sharex=True, sharey=True, layout="constrained")
+    for axis, (links, title) in zip(axes, TITLES.items(), strict=True):
+        draw_panel(axis, {result.entry.system: result for result in results if result.entry.links == links})
+        axis.set(title=title, xlabel="Seconds")
+    axes[0].set(ylabel="Held-out loss", xlim=(0, None), ylim=LOSS_RANGE)
+    handles, labels = axes[0].get_legend_handles_labels()
+    figure.legend(handles, labels, loc="outside lower center", ncols=len(labels), frameon=False, columnspacing=1.2)
+    return figure
 
 
 def main() -> None:
-    """Simulate the jobs, and write the picture."""
-    use_one_thread()
-    plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "job"})
-    colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
-    plt.rcParams.update(dict.fromkeys(colored, TEXT_COLOR))
-    figure, axis = plt.subplots(figsize=(8, 2.8), layout="constrained")
-    for num_machines, (label, color) in LINES.items():
-        losses = curve(num_machines)
-        minutes = [seconds / 60 for seconds in losses]
-        axis.plot(minutes, list(losses.values()), "-o", markevery=[-1], color=color, label=label)
-    axis.set(xlabel="Simulated minutes", ylabel="Held-out loss", xlim=(0, None))
-    axis.spines[["top", "right"]].set_visible(False)
-    axis.legend(frameon=False)
-    figure.savefig(DOCS / "job.svg", transparent=True, metadata={"Date": None, "Creator": None})
+    """Write the picture."""
+    plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race"})
+    draw(read_results(RESULTS)).savefig(DOCS / "race.svg", transparent=True, metadata={"Date": None, "Creator": None})
 
 
 if __name__ == "__main__":
