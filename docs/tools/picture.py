@@ -18,7 +18,7 @@ TITLES = {FAST: "Fast links", SLOW: "100 Mbit/s, 50 ms"}
 # These colors are readable on light and dark pages.
 TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
-LOSS_RANGE = (1.85, 3.2)
+LOSS_RANGE = (1.7, 3.2)
 
 
 def draw_panel(axis: plt.Axes, results: dict[str, Result]) -> None:
