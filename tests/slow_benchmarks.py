@@ -158,3 +158,9 @@ def test_whole_job_benchmark_times_ddp(tmp_path):
 
 def test_long_apart_benchmark_runs(tmp_path):
     assert re.search(r"\| \d\.\d{3} \|", run_benchmark("long_apart.py", tmp_path))
+
+
+def test_message_costs_about_the_same_with_many_learners(tmp_path):
+    output = run_benchmark("many_learners.py 4 128", tmp_path)
+    few, many = map(float, re.findall(r"([\d.]+) ms per message", output))
+    assert many <= 1.5 * few
