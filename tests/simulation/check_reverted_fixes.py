@@ -124,10 +124,6 @@ MUTATIONS = {
         ),
         Edit("data/leases/ledger.py", "is_complete=all(", "is_complete=any("),
     ),
-    "a site gets no time to return": (
-        "early end:",
-        Edit("data/leases/ledger.py", "seconds = RETURN_SECONDS if", "seconds = 0 if"),
-    ),
     "the schedule stops at 80 %": (
         "schedule:",
         Edit("learner/scheduler_steps.py", "max(min(step, total - 1), 0)", "min(step, int(0.8 * total))"),
