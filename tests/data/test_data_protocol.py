@@ -180,7 +180,7 @@ def test_step_based_run_covers_each_epoch_before_repeating(order):
 
 @pytest.mark.parametrize("returns", [True, False])
 def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
-    world = make_world(size=100, num_epochs=1, speeds=(0.25,))
+    world = make_world(size=100, num_epochs=1, speeds=(0.25,), finish_wait_seconds=60)
     world.start(1, 0.5, dataset="other")
     world.after(6, world.kill, 1)
     if returns:

@@ -58,3 +58,9 @@ def test_reserve_allows_for_a_script_that_resumes_at_the_first_step_of_an_epoch(
 
 def test_loop_that_has_passed_its_planned_steps_keeps_its_share():
     assert StepBudget(NUM_STEPS, NUM_STEPS).share_with_reserve(HALF, 0.5) == 0.5
+
+
+@pytest.mark.parametrize(("has_divided", "expected"), [(True, 0), (False, 1)])
+def test_last_step_after_the_peers_have_completed_the_run_is_as_short_as_possible(has_divided, expected):
+    schedule = Schedule(progress=1.0, recipe_steps=NUM_STEPS)
+    assert StepBudget(NUM_STEPS, NUM_STEPS - 1).share_until_last_step(schedule, has_divided=has_divided) == expected

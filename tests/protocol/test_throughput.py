@@ -45,5 +45,7 @@ def test_outer_step_and_schedule_count_the_same_learners(slowdown, num_dead, exp
         syncer.step(who, 2, step_seconds=slowdown)
     for who in range(num_dead):
         syncer.lose(who + 1)
+    # The schedule's count follows the speeds once per global step.
+    syncer.step(0, 3)
     shares = syncer.rounds.shares.of_merge({0: make_update(ms.NO_ROUND, 0, "a", 4, FIRST)})
     assert shares.num_learners == syncer.rounds.members.work.num_learners == expected

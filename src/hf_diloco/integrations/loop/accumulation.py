@@ -99,9 +99,9 @@ class DividedAccumulation:
             return schedule.batch_share
         if self._member.is_by_epochs:
             return self._budget.share_with_reserve(schedule, feed.latest_progress / feed.spec.limit)
-        return (
-            self._budget.share_until_last_step(schedule) if self._member.learner.recipe_steps else schedule.batch_share
-        )
+        if not self._member.learner.recipe_steps:
+            return schedule.batch_share
+        return self._budget.share_until_last_step(schedule, has_divided=self.num_spare_batches > 0)
 
     def _keep_whole(self) -> None:
         if self.is_divisible:

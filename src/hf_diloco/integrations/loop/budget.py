@@ -52,14 +52,15 @@ class StepBudget:
         num_missing = (1 - progress) * schedule.recipe_steps + num_reserved - num_left
         return _corrected(schedule, max(num_missing, 0), num_left)
 
-    def share_until_last_step(self, schedule: Schedule) -> float:
+    def share_until_last_step(self, schedule: Schedule, *, has_divided: bool = False) -> float:
         """Return the share of the next step in a run by steps, whose examples should last until the loop's end."""
         num_run_steps = (1 - schedule.progress) * schedule.recipe_steps
         # The run does not wait for a loop that is far behind.
         num_left = self.num_left if self.num_left <= num_run_steps + self._num_tolerated else num_run_steps
         num_missing = num_run_steps - schedule.surplus_steps - num_left
-        # A learner that trains alone keeps the steps of plain training.
-        if schedule.batch_share == 1:
+        # A learner that has always trained alone keeps the steps of plain training. One whose peers have just finished
+        # also gets the whole batch, but must not delay the end with it.
+        if schedule.batch_share == 1 and not has_divided:
             num_missing = max(num_missing, 0)
         return _corrected(schedule, num_missing, num_left)
 
