@@ -119,8 +119,9 @@ class RunLength(ABC):
 
     def share(self, done: WorkDone) -> float:
         """Return the share of the run that is done."""
+        share = self.reached(done) / self.amount
         # Merged work is a sum of fractions, whose rounding error must not leave a complete run just below 1.
-        return min(round(self.reached(done) / self.amount, 12), 1.0)
+        return 1.0 if math.isclose(share, 1.0, rel_tol=1e-12) else min(share, 1.0)
 
     def share_left(self, done: WorkDone, learner_id: int) -> float:
         """Return the untrained share of the run that a learner could work on."""
