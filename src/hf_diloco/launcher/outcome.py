@@ -15,7 +15,7 @@ from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
 from hf_diloco.syncer.status.machine_time import machine_time_line
-from hf_diloco.syncer.status.shortfall import shortfall_lines
+from hf_diloco.syncer.status.shortfall import left_out_remedy, shortfall_lines
 
 _TOLERATED_LOSS = 0.01  # of the planned tokens
 
@@ -88,15 +88,15 @@ def caveats(result: RunResult, status: Status, interrupted: Sequence[int]) -> li
         lines.append(status.overlap.warning())
     lines += waste_warnings(status)
     lines += quality_warnings(status)
+    run_dir = shorter(result.model_dir.parent) if result.model_dir else Path("RUN_DIR")
     if left_out_lines(status):
-        lines.append("The model lacks the data that was left out. To train on it, extend the run with its learners.")
+        lines.append(left_out_remedy(status, run_dir))
     if not result.finished:
         return lines
     left = [row.learner_id for row in status.learners if row.state == "left" and row.finished is False]
     if left and not result.local_saves:
         lines.append(f"{_learners(left)} left early. A model that the script saved there holds local parameters.")
     if causes := _shortfall_causes(status, interrupted):
-        run_dir = shorter(result.model_dir.parent) if result.model_dir else Path("RUN_DIR")
         lines += [*causes, *shortfall_lines(status, run_dir)]
     return lines
 

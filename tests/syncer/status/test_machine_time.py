@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.status_file import LearnerStatus, Status
@@ -77,3 +78,12 @@ def test_report_warns_of_a_shortfall_above_five_percent(merged_seconds, expected
 def test_run_that_counts_merged_work_only_has_to_be_reopened(fields, option):
     (line,) = shortfall_lines(status_of(learner(50), **fields), Path("run"))
     assert f"--extend {option}`" in line
+
+
+@pytest.mark.parametrize("is_evicted", [True, False])
+def test_remedy_for_a_lost_site_admits_it_again_if_it_was_evicted(is_evicted):
+    coverage = tuple(Coverage(dataset=str(who), learner_ids=(who,), num_trained=9, num_unread=who) for who in (0, 1))
+    status = status_of(learner(90), LearnerStatus(learner_id=1, evicted=is_evicted), coverage=coverage, total_epochs=1)
+    (remedy,) = caveats(FINISHED, status, [])
+    assert "`hf-diloco syncer --run-dir 'my run' --extend` with your other options" in remedy
+    assert ("`hf-diloco evict 'my run' 1 --undo`" in remedy) is is_evicted

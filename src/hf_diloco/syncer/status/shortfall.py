@@ -37,6 +37,23 @@ def shortfall_lines(status: Status, run_dir: Path) -> list[str]:
     ]
 
 
+def left_out_remedy(status: Status, run_dir: Path) -> str:
+    """Give the commands that train the datasets which a finished run has left out."""
+    path = shlex.quote(str(run_dir))
+    options = "your other options" if status.total_epochs else "a greater length and your other options"
+    remedy = (
+        "The model lacks the data that was left out. To train on it, start its learners again after "
+        f"`hf-diloco syncer --run-dir {path} --extend` with {options}."
+    )
+    incomplete = [dataset for dataset in status.coverage if dataset.num_unread or not dataset.num_trained]
+    readers = {learner_id for dataset in incomplete for learner_id in dataset.learner_ids}
+    evicted = [row.learner_id for row in status.learners if row.evicted and row.learner_id in readers]
+    if evicted:
+        commands = ", ".join(f"`hf-diloco evict {path} {learner_id} --undo`" for learner_id in evicted)
+        remedy += f" Before that, admit those that were evicted: {commands}."
+    return remedy
+
+
 def _merged_share(status: Status) -> float:
     if planned := status.total_tokens or status.tokens_planned:
         return status.tokens.merged / planned
