@@ -121,6 +121,17 @@ def test_run_waits_for_the_only_reader_of_a_dataset(kind):
     assert [dataset.num_unread for dataset in run.syncer.data.coverage()] == [0, 0]
 
 
+@pytest.mark.parametrize(("hung_seconds", "is_complete"), [(3400, True), (3800, False)])
+def test_only_reader_that_hangs_gets_an_hour_too(monkeypatch, hung_seconds, is_complete):
+    monkeypatch.setattr(JobRun, "_report_alive", lambda *_, **__: None)
+    pause = Incident("pause", 200, hung_seconds)
+    site = machine(step_seconds=40, dataset="own", num_examples=10, incident=pause)
+    run = start(machine(step_seconds=40, num_examples=10), site)
+    run.run(5000)
+    assert run.is_over
+    assert all(dataset.num_unread == 0 for dataset in run.syncer.data.coverage()) == is_complete
+
+
 def test_survivor_keeps_the_small_format():
     run = start(machine(260, num_examples=160), machine(260, num_examples=160, incident=Incident("quit", 40)))
     run.run(2000)

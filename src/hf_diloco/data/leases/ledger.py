@@ -485,12 +485,15 @@ class DataLedger:
         return all(now >= wait.until for wait in self._waits_for_return(data, members))
 
     def _waits_for_return(self, data: DatasetState, members: Mapping[int, Member]) -> Iterator[Wait]:
-        """Give the absent learners of a dataset without readers time to restart, whatever has ended them."""
+        """Give the learners of a dataset without readers time to restart, whatever has stopped them."""
         config = self._config
         seconds = RETURN_SECONDS if config.is_automatic("finish_wait_seconds") else config.finish_wait_seconds
         for member in filter(None, map(members.get, data.learner_ids)):
             if member.connection is Connection.ABSENT:
                 yield Wait(member.learner_id, WaitReason.ONLY_READER, member.absent_since + seconds)
+            elif member.connection in LINKED and member.activity not in FINISHED:
+                # It hangs, and its launcher has yet to kill and restart it.
+                yield Wait(member.learner_id, WaitReason.ONLY_READER, member.heard_at + seconds)
 
 
 def _new_dataset(spec: DataSpec) -> DatasetState:
