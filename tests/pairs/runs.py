@@ -165,6 +165,9 @@ class JobRun(VirtualRun):
         else:
             if incident.kind == "quit":
                 self._quitting.add(learner_id)
+                # From now on, the run gives up on learners that are silent for an hour, which real ones never are.
+                for learner in self._learners.values():
+                    self._report_alive(learner, until=self.now)
             notice_seconds = max(NOTICE_SECONDS, 3 * self._job.machines[learner_id].step_seconds)
             self.preempt(learner_id, notice_seconds, incident.away_seconds)
 
