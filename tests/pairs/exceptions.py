@@ -82,7 +82,7 @@ def _was_abandoned(pair: Pair) -> bool:
         wait.learner_id
         for wait in outcome.waits
         if wait.reason in _FOR_RETURNS
-        and wait.ended_at + 1 >= outcome.left_at.get(wait.learner_id, math.inf) + RETURN_SECONDS
+        and math.isclose(wait.ended_at - outcome.left_at.get(wait.learner_id, math.inf), RETURN_SECONDS, abs_tol=1)
     }
     incomplete = [dataset for dataset in outcome.coverage.values() if dataset.num_unread]
     return bool(overdue) and all(overdue.intersection(dataset.learner_ids) for dataset in incomplete)

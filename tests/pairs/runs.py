@@ -143,8 +143,8 @@ class JobRun(VirtualRun):
         super()._start(learner_id, *arguments)
         learner = self._learners[learner_id]
         learner._poll = partial(self._poll, learner)
-        if any(machine.dataset != SHARED for machine in self._job.machines):
-            # These reports keep a site's dataset in the run during a long download. Other jobs omit them to save time.
+        if self._quitting or any(machine.dataset != SHARED for machine in self._job.machines):
+            # These reports keep the run from giving up during a long download. Other jobs omit them to save time.
             self._report_alive(learner, until=self.now)
 
     def _poll(self, learner: VirtualLearner, ask: Callable[[], object]) -> None:
