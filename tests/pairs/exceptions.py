@@ -57,9 +57,12 @@ def _explained_seconds(pair: Pair) -> Iterable[tuple[str, float]]:
     repeat_seconds = outcome.interrupted[extra_id] / job.examples_per_second if extra_id in outcome.left_at else 0.0
     yield "its unmerged work was repeated", repeat_seconds
     gone_at = outcome.left_at.get(extra_id, extra.incident.at_seconds + extra.incident.away_seconds)
-    for learner_id in range(extra_id):
+    # A learner that stood by delivers once more, unless a slower machine completes the rest sooner.
+    waits_for_others = [wait for who in range(extra_id) for wait in _waits(outcome, who, _FOR_UPLOADS)]
+    for learner_id, machine in enumerate(job.machines):
         if _spared_at(outcome, learner_id) <= gone_at:
-            yield "the others had left the rest to it", repeat_seconds + _upload_seconds(pair, learner_id)
+            seconds = min(_seconds_of(waits_for_others, since=pair.without.seconds), _round_trip_seconds(machine))
+            yield "the others had left the rest to it", repeat_seconds + seconds
     waited_seconds = _seconds_of(_waits(outcome, extra_id, set(WaitReason)), since=extra.incident.at_seconds)
     if extra.incident.kind != "quit":
         timeout = max(SyncerConfig.finish_wait_seconds, IDLE_STEPS * job.step_seconds)

@@ -167,7 +167,7 @@ class _FinishedRun:
             expect(merged >= least, f"budget: missed with {merged} of {budget} tokens, {missing:g} lost")
         if "total_tokens" not in run.options:
             # A recipe counts the steps of the checkpoint from which the run began.
-            merged += budget * latest_run(run.directory).facts.workload.first_step / run.job.num_steps
+            merged += budget * latest_run(run.directory).run_spec.recipe.first_step / run.job.num_steps
         if merged < 0.95 * budget and "Trained on" in self._summary:
             expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
 
