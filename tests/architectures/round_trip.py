@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from unittest import mock
 
 import torch
 import transformers as hf
+from children import DEADLINE_SECONDS
 from integrations.trainers import Run, plugin
 from safetensors.torch import load_file
 from torch import Tensor
@@ -17,6 +19,19 @@ from architectures.tiny_models import BATCH_SIZE, TinyJob
 from hf_diloco import DiLoCoCallback
 from hf_diloco.syncer.export import weight_files
 from hf_diloco.syncer.export.model_directory import export_model
+
+_NUM_STEPS = 3
+
+
+class _Lockstep(hf.TrainerCallback):
+    """Keeps one learner from completing the short run before the thread of the other one gets its turn."""
+
+    def __init__(self) -> None:
+        self._barrier = threading.Barrier(2, timeout=DEADLINE_SECONDS)
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step < _NUM_STEPS - 1:
+            self._barrier.wait()
 
 
 def check_round_trip(job: TinyJob, directory: Path) -> None:
@@ -44,13 +59,14 @@ def check_round_trip(job: TinyJob, directory: Path) -> None:
 
 
 def _train(job: TinyJob, directory: Path) -> Any:
-    """Return the syncer's final model. Every merge needs both learners, however their threads are scheduled."""
+    """Train both models, and return the syncer's final one."""
     run = Run(directory, expected_learners=2, min_quorum=2, num_fragments=2, sync_every=2)
+    lockstep = _Lockstep()
     trainers = []
     for learner_id, model in enumerate(job.models):
         args = hf.TrainingArguments(
             str(directory / "out"),
-            max_steps=3,
+            max_steps=_NUM_STEPS,
             per_device_train_batch_size=BATCH_SIZE,
             learning_rate=1e-3,
             remove_unused_columns=False,
@@ -60,13 +76,14 @@ def _train(job: TinyJob, directory: Path) -> Any:
             disable_tqdm=True,
         )
         callback = DiLoCoCallback(plugin(learner_id), link=partial(run.hub.connect, learner_id))
-        trainers.append(hf.Trainer(model, args, train_dataset=job.rows, callbacks=[callback]))
+        trainers.append(hf.Trainer(model, args, train_dataset=job.rows, callbacks=[callback, lockstep]))
         trainers[-1].remove_callback(hf.PrinterCallback)
     try:
         run.train(*trainers)
     finally:
         run.end()
-    assert any(len(merge["participants"]) == 2 for merge in run.lines("round")), "the learners were never merged"
+    merged = {one["learner_id"] for merge in run.lines("round") for one in merge["participants"]}
+    assert merged == {0, 1}, f"only the learners {merged} were merged"
     return run.syncer.model()
 
 

@@ -47,9 +47,27 @@ _FIRST_SPECIAL_TOKEN = 100
 # A list of up to this length is more likely to describe stages or axes than layers.
 _MAX_STAGES = 4
 
+# The defaults of these types are incomplete, or do not fit the generic sizes.
+_CORRECTIONS: dict[str, dict[str, Any]] = {
+    "bamba": {"attn_layer_indices": [1]},
+    "deepseek_v2": {"num_experts_per_tok": 2},
+    "dots1": {"n_shared_experts": 1, "n_routed_experts": 4, "num_experts_per_tok": 2},
+    "falcon_h1": {"mamba_d_head": 16},
+    "granitemoehybrid": {"layer_types": ["linear_attention", "full_attention"]},
+    "hunyuan_v1_dense": {"head_dim": 16},
+    "hunyuan_v1_moe": {"head_dim": 16},
+    "jamba": {"attn_layer_offset": 1},
+    "kimi_linear": {"num_experts_per_token": 2},
+    "lfm2_moe": {"layer_types": ["conv", "full_attention"], "num_dense_layers": 1},
+    "mamba2": {"num_heads": 4},
+    "mimo_v2_flash": {"num_key_value_heads": 1},
+    "ministral": {"head_dim": 16},
+    "nemotron": {"num_key_value_heads": 2},
+}
+
 
 def tiny_config(config_class: Any) -> Any:
-    values = _shrink(config_class().to_dict())
+    values = _shrink(config_class().to_dict()) | _CORRECTIONS.get(config_class.model_type, {})
     if values.get("is_encoder_decoder") and values.get("decoder_start_token_id") is None:
         values["decoder_start_token_id"] = 0
     return config_class.from_dict(values)

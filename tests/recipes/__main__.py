@@ -58,6 +58,8 @@ def main() -> int:
     # A finalizer must not run in another simulated process.
     gc.disable()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    # Accelerate would import DeepSpeed, which no script uses, again in each process.
+    sys.modules["deepspeed"] = None
     from recipes import compare, isolation
 
     isolation.install()

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from statistics import mean
+from statistics import mean, median
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.job import Job, train_alone
@@ -14,6 +14,7 @@ from recipes.scenario import Recipe
 from recipes.training import PEAK_RATE, Attempt, Step, read_marks
 
 _EXAMPLES_TOLERANCE = 0.02
+_SCALING_TOLERANCE = 0.03
 _LOSS_TOLERANCE = 0.05
 _WEIGHT_TOLERANCE = 0.15
 _MAX_IDLE_STEPS = 3
@@ -52,6 +53,7 @@ class Comparison:
         yield from self._check_warnings()
         yield from self._check_single_learner()
         yield from self._check_rates()
+        yield from self._check_batch()
         yield from self._check_losses()
         yield from self._check_saves()
         yield from self._check_time()
@@ -141,6 +143,17 @@ class Comparison:
                 )
                 return
 
+    def _check_batch(self) -> Iterator[str]:
+        """Check that the optimizer is not scaled for a larger batch if even the slowest machine can take its share."""
+        machines = self._scenario.machines
+        if self._recipe.shape == "by hand" or any(machine.recipe != self._recipe for machine in machines):
+            return
+        speeds = [1 / machine.example_seconds for machine in machines]
+        if self._recipe.accumulation * min(speeds) >= sum(speeds):
+            factor = median(step.applied_rate / step.scheduled_rate for step in self._merged if step.scheduled_rate)
+            if factor > 1 + _SCALING_TOLERANCE:
+                yield f"batch: it could be divided, but the rate is multiplied by {factor:.3g}"
+
     def _check_losses(self) -> Iterator[str]:
         # Such a loop is never divided, and gives the short steps at the end of its data less weight by itself.
         if self._recipe.shape == "by hand":
@@ -200,11 +213,18 @@ def check_exits(job: Job) -> Iterator[str]:
         runs_out_of_memory = script.attempt.recipe != script.attempt.machine.recipe
         if script.exit_code not in (None, int(runs_out_of_memory)):
             yield f"exit code: {script.exit_code} from {script.process.name}, after {script.process.output[-1:]}"
-    if job.running:
+    if job.running and not _has_too_few_steps(job):
         names = ", ".join(program.process.name for program in job.running)
         yield f"end: nothing trains after {count(job.steps)} examples, but these still wait: {names}"
-    elif not job.directory.model.exists():
+    elif not job.running and not job.directory.model.exists():
         yield "end: the syncer has saved no model"
+
+
+def _has_too_few_steps(job: Job) -> bool:
+    """Return whether only loops with a smaller batch than the recipe's remain, and they have said what is missing."""
+    waiting = [script for script in job.scripts if script.process.is_alive]
+    are_smaller = all(script.attempt.recipe.step_size < job.scenario.recipe.step_size for script in waiting)
+    return bool(waiting) and are_smaller and all(script.has_warned("ran out of") for script in waiting)
 
 
 def _examples(steps: Iterable[Step]) -> Counter[int]:

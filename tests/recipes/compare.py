@@ -67,7 +67,9 @@ def _operate(job: Job, outcome: Outcome) -> None:
     for program in job.running:
         scheduler.note(f"{program.process.name} waits at\n{program.stack}")
     outcome.problems += check_exits(job)
-    if not outcome.problems:
+    if job.running:
+        outcome.summary += ", unfinished"
+    elif not outcome.problems:
         comparison = Comparison(job)
         outcome.problems += comparison.problems()
         outcome.summary += f", {comparison}"
