@@ -24,7 +24,6 @@ from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.warning import Warn
@@ -38,6 +37,7 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, SavedRun, read_history
 from hf_diloco.storage.saver import Saver
+from hf_diloco.storage.state_journal import write_state
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
@@ -99,7 +99,7 @@ class RunCoordinator:
         self.initial_model = InitialModel()
         self._supplier_id = run_spec.learner_id  # or a learner with the same weights and a faster link
         self._base_fetch: BaseFetch | None = None
-        self._constants = ConstantsService(self.initial_model, links)
+        self._constants = ConstantsService(self.initial_model, links, tape)
         self.saved = False
         self.num_restarts = resumption.num_restarts  # of the syncer, after it died
         self.ancestry = resumption.history.ancestry
@@ -112,7 +112,7 @@ class RunCoordinator:
         self._tape = tape
         self._directory = run_directory
         self._lost_until = 0  # step of the last merge that could not be restored
-        journal = journal or Journal(run_directory.journal, tape, overlap=True)
+        self._journal = journal = journal or Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command
@@ -131,10 +131,12 @@ class RunCoordinator:
             recovered=recovered,
             now=time.monotonic(),
             remote_fragments=self.state.remote,
+            num_epochs=run_spec.num_epochs,
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
-        self.possible_end = PossibleEnd(self.rounds.members, run_spec.num_epochs)
+        self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
+        self.possible_end = self.rounds.possible_end
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self.progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
@@ -148,7 +150,7 @@ class RunCoordinator:
         confirm = partial(resumption.confirm, self._tape)
         recovery = recover(saved, history, directory.journal, self.state, self._pump, self._tape, incarnation, confirm)
         self.data.restore(saved.facts.data, saved.later_events(directory.tape), recovery.merges)
-        self.initial_model.restore(saved.constants, saved.checkpoint.files, saved.facts.running_statistics)
+        saved.restore_constants(self.initial_model, history, directory.journal)
         self.ledger.restore(saved.facts, history, recovery.merges)
         if saved.counts_lost_merges(directory.tape):
             merges = read_history(directory.tape).merges
@@ -356,7 +358,7 @@ class RunCoordinator:
                     self._preemptions[learner_id] = reason
                 self._handle(learner_id, message)
             case ms.Statistic():
-                self.initial_model.take_statistic(learner_id, message, payload)
+                self._on_statistic(learner_id, message, payload)
             case ms.Goodbye():
                 self.initial_model.on_leave(learner_id)
                 self.ledger.account(learner_id).has_ended = True
@@ -375,6 +377,17 @@ class RunCoordinator:
         self._handle(learner_id, message)
         self._perform(self.progress.review(learner_id, message))
         self.evaluations.request_if_due(self.outer_step)
+
+    def _on_statistic(self, learner_id: int, message: ms.Statistic, payload: Tensor | None) -> None:
+        is_suspect = message.occasion == "training" and self._updates.detector.is_on_probation(learner_id)
+        if is_suspect or self.saved or not self.initial_model.complete:
+            return
+        tokens = self._tokens_by_learner()
+        if averages := self.initial_model.take_statistic(learner_id, message, payload, tokens, self.outer_step):
+            write_state(self._journal, self._tape, averages, self.outer_step)
+
+    def _tokens_by_learner(self) -> dict[int, int]:
+        return {learner_id: account.tokens_trained for learner_id, account in self.ledger.accounts.items()}
 
     def _on_initial_model(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         if not self.initial_model.complete and learner_id != self._supplier_id:
@@ -599,6 +612,7 @@ class RunCoordinator:
             tape_bytes=self._tape.size_bytes,
             final=self.rounds.phase is RunPhase.SAVING,
             running_statistics=sorted(self.initial_model.running),
+            changed_at=dict(self.initial_model.changed_at),
             norms=self._updates.detector.norms,
             evaluations=list(self.ledger.evaluations),
             bytes_received=self.ledger.bytes_received,
@@ -613,7 +627,7 @@ class RunCoordinator:
             global_step=self.outer_step,
             lost_until=self._lost_until,
             missed_stop=self.progress.missed_stop(),
-            has_stopped_early=self.rounds.has_stopped_early,
+            has_stopped_early=self._had_stopped_early or self.rounds.has_stopped_early,
         )
 
     def save(self) -> None:
@@ -634,8 +648,7 @@ class RunCoordinator:
             self.progress.tell_latecomers()
             self.data.warn_if_unread()
         self.overlap.measure()
-        tokens = {who: account.tokens_trained for who, account in self.ledger.accounts.items()}
-        if warning := self.initial_model.average_buffers(tokens):
+        if warning := self.initial_model.average_buffers(self._tokens_by_learner(), self.outer_step):
             self._tape.warn(warning)
         self.checkpointer.write_complete(remote)
         warn_if_unrepaired(self.rounds, self._directory, self._tape)  # after old checkpoints are deleted
