@@ -77,7 +77,8 @@ suite-old-programs: venv-long  ## the last release's examples and conformance te
 	$(RUN) pytest -rA --show-capture=stdout tests/releases/check_old_programs.py
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
-	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py
+	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py \
+		tests/recipes/check_reverted_fixes.py
 
 suite-architectures: $(STAMP)  ## train a tiny model of every type in Transformers on two learners, and reload it
 	$(BIN)/python tests/architectures

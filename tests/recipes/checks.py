@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
@@ -11,12 +12,13 @@ from statistics import mean, median
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.job import Job, train_alone
 from recipes.scenario import Recipe
-from recipes.training import PEAK_RATE, Attempt, Step, read_marks
+from recipes.training import PEAK_RATE, Step, read_marks
 
 _EXAMPLES_TOLERANCE = 0.02
 _SCALING_TOLERANCE = 0.03
 _LOSS_TOLERANCE = 0.05
 _WEIGHT_TOLERANCE = 0.15
+_NUM_RECENT_STEPS = 4
 _MAX_IDLE_STEPS = 3
 _MAX_STEPS_TO_WARN = 10
 _OTHER_BATCH = "recipe's batch"
@@ -34,6 +36,7 @@ class Comparison:
         self._scenario = job.scenario
         self._recipe = self._recipe_that_counts()
         self._alone = train_alone(self._recipe)
+        self._totals = [0, *accumulate(len(step.examples) for step in job.steps)]
         self._marks = read_marks(job.directory.model)
         self._merged = [job.steps[mark] for mark in sorted(set.intersection(*self._marks))]
         self._partly_merged = [job.steps[mark] for mark in sorted(set.union(*self._marks))]
@@ -112,29 +115,17 @@ class Comparison:
                 yield "single learner: its steps or their rates differ from those of plain training"
 
     def _check_rates(self) -> Iterator[str]:
-        """Check that each merged step has a rate that one machine has at about the same point of the data.
-
-        A learner never waits, so it only knows the position from the start of its previous step. Nor can it know which
-        examples will be lost. The point thus lies between the merged examples at that time and all until its own end.
-        """
+        """Check that each merged step has a rate that one machine has at about the same point of the data."""
         alone = self._alone.steps
         starts = [0, *accumulate(len(step.examples) for step in alone)]
         rates = [step.scheduled_rate for step in alone]
         rates.append(0.0 if self._recipe.schedule in ("linear", "cosine") else PEAK_RATE)
         slack = self._tolerance + self._recipe.step_size
-        previous: dict[Attempt, Step] = {}
         for step in self._merged:
-            informed_at = previous.get(step.attempt, step).began_at
-            previous[step.attempt] = step
             # It takes two steps to see how such a loop advances its scheduler.
             if self._recipe.shape == "by hand" and step in step.attempt.steps[:2]:
                 continue
-            earlier = [other for other in self._merged if other.ended_at <= informed_at]
-            first = min(count(earlier), starts[-1])
-            if self._takes_all_steps and earlier:
-                own_steps = Counter(other.attempt.machine for other in earlier)
-                first = min(first, max(own_steps.values()) * self._recipe.step_size)
-            last = count(other for other in self._job.steps if other.ended_at < step.ended_at)
+            first, last = self._possible_positions(step)
             near = [rate for start, rate in zip(starts, rates, strict=True) if first - slack <= start <= last + slack]
             if not min(near) - 1e-12 <= step.scheduled_rate <= max(near) + 1e-12:
                 yield (
@@ -142,6 +133,26 @@ class Comparison:
                     f"after {first} to {last} examples, where one machine has {min(near):.3g} to {max(near):.3g}"
                 )
                 return
+
+    def _possible_positions(self, step: Step) -> tuple[int, int]:
+        """Return the fewest and the most examples that a learner may take to precede its step.
+
+        It never waits, so it only knows the position from the start of its previous step, and extrapolates from its
+        recent steps. It cannot know that examples will be lost, or that another machine has just left.
+        """
+        recent = [own for own in step.attempt.steps if own.ended_at < step.ended_at][-_NUM_RECENT_STEPS:] or [step]
+        informed_at = recent[-1].began_at
+        merged = [other for other in self._merged if other.ended_at <= informed_at]
+        first = min(count(merged), self._num_expected)
+        if self._takes_all_steps and merged:
+            num_steps = max(Counter(other.attempt.machine for other in merged).values())
+            first = min(first, num_steps * self._recipe.step_size)
+        per_step = max(self._trained_until(own.ended_at) - self._trained_until(own.began_at) for own in recent)
+        extrapolated = self._trained_until(informed_at) + 2 * per_step
+        return first, max(self._trained_until(step.ended_at), extrapolated) - len(step.examples)
+
+    def _trained_until(self, seconds: float) -> int:
+        return self._totals[bisect_right(self._job.steps, seconds, key=lambda step: step.ended_at)]
 
     def _check_batch(self) -> Iterator[str]:
         """Check that the optimizer is not scaled for a larger batch if even the slowest machine can take its share."""

@@ -1,0 +1,64 @@
+"""Checks that the seeds of CI find known bugs when their fixes are removed. Run `make test-extra SUITE=reverts`."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from simulation.check_reverted_fixes import Edit
+
+from recipes.test_recipes import SEEDS, run_seeds
+
+pytestmark = pytest.mark.long
+
+# By bug, the edit that brings it back, and the problem that each job must then report.
+REVERTS = {
+    "the first machine sets the batch although it is stated": (
+        Edit("syncer/learners/batch_choice.py", "stated = run_spec.config.recipe_batch_size", "stated = None"),
+        {"a small machine connects first": "too few examples:"},
+    ),
+    "nobody is told that the batches differ": (
+        Edit("syncer/learners/batch_choice.py", "self._compare(learner_id)", "pass"),
+        {"a small machine connects first": "warning:"},
+    ),
+    "a process without a step sets the batch": (
+        Edit("protocol/recipe_batch.py", "is_settled=False", "is_settled=True"),
+        {"the first attempt runs out of memory": "too many examples:"},
+    ),
+    "a loop's share ignores its own count of steps": (
+        Edit("integrations/loop/budget.py", "if num_left <= 0:", "if True:"),
+        {"a loop with a break loses its partner": "end:"},
+    ),
+    "the run ends before a loop that counts its steps": (
+        Edit("storage/run_spec.py", "LoopSteps if self.hello.step.takes_all_steps else RecipeSteps", "RecipeSteps"),
+        {
+            "a loop cannot divide the steps that it counts": "idle steps:",
+            "a loop with a constant rate saves at its last step": "save:",
+        },
+    ),
+    "a checkpoint lacks the recipe's step": (
+        Edit("integrations/shared/position.py", "**_recipe_entries(member),", ""),
+        {"a new run continues a checkpoint": "too many examples:"},
+    ),
+    "a syncer that resumes has lost the count of examples": (
+        Edit(
+            "syncer/status/accounting.py",
+            "Account(**values) for values in copy",
+            "Account(**values | {'merged_examples': {}}) for values in copy",
+        ),
+        {"a branch completes the recipe": "too many examples:"},
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", REVERTS)
+def test_seeds_of_ci_find_the_bug(tmp_path, monkeypatch, bug):
+    edit, problems = REVERTS[bug]
+    package = shutil.copytree(Path(__file__).parents[2] / "src" / "hf_diloco", tmp_path / "hf_diloco")
+    text = (package / edit.source).read_text()
+    assert text.count(edit.old) == 1, "the source has changed: update this case"
+    (package / edit.source).write_text(text.replace(edit.old, edit.new))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    result = run_seeds(*(SEEDS[job] for job in problems))
+    print(result.stdout)
+    assert result.stdout.count(" FAILED: ") == len(problems), result.stderr
+    assert all(problem in result.stdout for problem in problems.values())

@@ -1,0 +1,34 @@
+"""The seeds that CI runs. They need a process of their own, because they replace the clock and the threads."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+# A change to `scenario` gives these seeds other jobs. `check_reverted_fixes` shows whether they still serve.
+SEEDS = {
+    "a small machine connects first": 226,
+    "the first attempt runs out of memory": 233,
+    "a loop with a break loses its partner": 546,
+    "a loop cannot divide the steps that it counts": 1617,
+    "a loop with a constant rate saves at its last step": 3262,
+    "a new run continues a checkpoint": 1186,
+    "a branch completes the recipe": 1679,
+    "the syncer crashes before its first checkpoint": 2183,
+    "two machines divide three batches with an auxiliary loss": 199,
+}
+
+
+def run_seeds(*seeds: int) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, Path(__file__).parent, *map(str, seeds)], capture_output=True, text=True)
+
+
+@pytest.mark.long
+def test_recipes_train_what_they_train_on_one_machine_and_a_seed_repeats():
+    first, *others = SEEDS.values()
+    result = run_seeds(first, *others, first)
+    assert result.returncode == 0, result.stdout + result.stderr
+    passed = [line for line in result.stdout.splitlines() if " passed: " in line and " examples" in line]
+    assert len(passed) == len(SEEDS) + 1
+    assert passed[-1] == passed[0]
