@@ -83,6 +83,6 @@ def _log(job: Job) -> str:
         num_examples += len(step.examples)
         rates = f"rate {step.scheduled_rate:.3g}, applied as {step.applied_rate:.3g}"
         text = f"{step.attempt.directory.name} STEP of {len(step.examples)} examples, {num_examples} in all, {rates}"
-        lines.append((step.ended_at, text))
+        lines.append((step.ended_at, f"{text}, rows {step.examples}"))
     lines.sort(key=lambda line: line[0])
     return "\n".join([pprint.pformat(job.scenario), *(f"{seconds:9.2f} s  {text}" for seconds, text in lines)])
