@@ -135,11 +135,13 @@ def test_long_run_benchmark_runs(tmp_path):
 
 
 def test_race_benchmark_runs(tmp_path):
-    output = run_benchmark("race.py --systems DDP hf-diloco --seeds 1 --steps 10 --results new", tmp_path)
+    options = "--systems DDP hf-diloco --links fast --steps 100 --kills 1 --results new"
+    output = run_benchmark(f"race.py {options}", tmp_path)
     for system in ("DDP", "hf-diloco"):
-        loss, seconds, megabytes = figures(output, f"{system}.*seed=1.: loss # after # s, # MB")
+        paused_percent, loss, efficiency = figures(output, rf"{system} \| \d+ \| #% \| # \| #")
         assert loss < UNTRAINED_LOSS
-        assert min(seconds, megabytes) > 0
+        assert 0 < efficiency < 1
+        assert 0 < paused_percent < 100
 
 
 def test_whole_job_benchmark_runs(tmp_path):
@@ -156,3 +158,9 @@ def test_whole_job_benchmark_times_ddp(tmp_path):
 
 def test_long_apart_benchmark_runs(tmp_path):
     assert re.search(r"\| \d\.\d{3} \|", run_benchmark("long_apart.py", tmp_path))
+
+
+def test_message_costs_about_the_same_with_many_learners(tmp_path):
+    output = run_benchmark("many_learners.py 4 128", tmp_path)
+    few, many = map(float, re.findall(r"([\d.]+) ms per message", output))
+    assert many <= 1.5 * few
