@@ -46,6 +46,9 @@ class Comparison:
         self._num_expected = count(self._alone.steps)
         step_of_each = sum(machine.recipe.step_size for machine in self._scenario.machines)
         self._tolerance = max(_EXAMPLES_TOLERANCE * self._num_expected, step_of_each)
+        if self._scenario.event == "lost_run":
+            # A checkpoint also holds the steps that other learners delivered after it had last heard of the position.
+            self._tolerance += step_of_each
         self._takes_all_steps = any(script.has_said("takes all of its") for script in job.scripts)
 
     def __str__(self) -> str:
@@ -103,6 +106,9 @@ class Comparison:
         """Check that both terminals mention a batch that is not the recipe's, and only such a batch."""
         for script in self._job.scripts:
             differs = script.attempt.recipe.step_size != self._recipe.step_size
+            # While another script is still searching for its batch, that one may briefly be the recipe's.
+            if self._recipe.finds_batch_size and not differs:
+                continue
             if len(script.attempt.steps) > _MAX_STEPS_TO_WARN and differs != script.has_warned(_OTHER_BATCH):
                 yield f"warning: {script.process.name} {'does not warn' if differs else 'warns'} of its batch"
             elif script.has_warned(_OTHER_BATCH) and not any(one.has_warned("recipe") for one in self._job.syncers):
