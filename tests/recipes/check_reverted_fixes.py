@@ -32,7 +32,7 @@ REVERTS = {
         Edit("storage/run_spec.py", "LoopSteps if self.hello.step.takes_all_steps else RecipeSteps", "RecipeSteps"),
         {
             "a loop cannot divide the steps that it counts": "idle steps:",
-            "a loop with a constant rate saves at its last step": "save:",
+            "a loop saves at its last step": "save:",
         },
     ),
     "a checkpoint lacks the recipe's step": (

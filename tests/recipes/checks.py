@@ -99,7 +99,9 @@ class Comparison:
                 yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
         else:
             num_distinct, num_alone = len(_examples(self._partly_merged)), len(_examples(self._alone.steps))
-            if num_distinct < num_alone - self._tolerance:
+            # The examples of a step that fails twice are suspect, and a run by steps may end before it tries them.
+            num_suspect = self._tolerance if self._recipe.finds_batch_size else 0
+            if num_distinct < num_alone - num_suspect - self._tolerance:
                 yield f"other examples: the model has {num_distinct} distinct ones instead of {num_alone}"
 
     def _check_warnings(self) -> Iterator[str]:
@@ -228,7 +230,8 @@ def check_exits(job: Job) -> Iterator[str]:
         yield f"exit code: {syncer.exit_code} from the syncer, after {syncer.terminal[-1:]}"
     for script in job.scripts:
         runs_out_of_memory = script.attempt.recipe != script.attempt.machine.recipe
-        if script.exit_code not in (None, int(runs_out_of_memory)):
+        is_too_late = script.started_at > syncer.exited_at
+        if script.exit_code not in (None, int(runs_out_of_memory or is_too_late)):
             yield f"exit code: {script.exit_code} from {script.process.name}, after {script.process.output[-1:]}"
     if job.running and not _has_too_few_steps(job):
         names = ", ".join(program.process.name for program in job.running)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import traceback
@@ -15,6 +16,7 @@ from simulation.scheduler import scheduler
 from simulation.services import hf_diloco
 from simulation.threads import Event, Thread
 
+from hf_diloco.errors import SyncerUnreachableError
 from hf_diloco.integrations.autoattach import hooks
 from hf_diloco.launcher.learner import as_variables
 from hf_diloco.storage.run_directory import RunDirectory
@@ -39,6 +41,7 @@ class Program:
     def __init__(self, name: str, main: Callable[[], int], delay_seconds: float = 0.0) -> None:
         self.process = scheduler.new_process(name)
         self.exit_code: int | None = None
+        self.started_at = self.exited_at = math.inf
         self.is_interrupted = False
         self.exited = Event()
         self.process.at_exit.append(self.exited.set)
@@ -74,7 +77,9 @@ class Program:
         self._main_task = getcurrent()
         scheduler.sleep(delay_seconds)
         scheduler.note(f"{self.process.name} starts")
+        self.started_at = scheduler.now
         self.exit_code = main()
+        self.exited_at = scheduler.now
         scheduler.note(f"{self.process.name} exits with {self.exit_code}")
         self.process.kill()
 
@@ -96,7 +101,7 @@ class Script(Program):
                 _SCRIPTS[self.attempt.recipe.shape](self.attempt)
         except SystemExit as error:
             exit_code = error.code or 0
-        except torch.OutOfMemoryError:
+        except (torch.OutOfMemoryError, SyncerUnreachableError):
             return 1
         isolation.run_exit_handlers()
         return exit_code
