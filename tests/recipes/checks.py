@@ -11,7 +11,6 @@ from statistics import mean, median
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.job import Job, train_alone
-from recipes.scenario import Recipe
 from recipes.training import PEAK_RATE, Step, read_marks
 
 _EXAMPLES_TOLERANCE = 0.02
@@ -34,7 +33,7 @@ class Comparison:
     def __init__(self, job: Job) -> None:
         self._job = job
         self._scenario = job.scenario
-        self._recipe = self._recipe_that_counts()
+        self._recipe = job.recipe_that_counts()
         self._alone = train_alone(self._recipe)
         self._totals = [0, *accumulate(len(step.examples) for step in job.steps)]
         self._marks = read_marks(job.directory.model)
@@ -63,12 +62,6 @@ class Comparison:
         yield from self._check_losses()
         yield from self._check_saves()
         yield from self._check_time()
-
-    def _recipe_that_counts(self) -> Recipe:
-        """Return the recipe that the user has stated, or else that of the first script to begin a step."""
-        if self._scenario.states_batch:
-            return self._scenario.recipe
-        return min(self._job.steps, key=lambda step: step.began_at).attempt.recipe
 
     @property
     def _max_examples(self) -> int:
@@ -243,8 +236,10 @@ def check_exits(job: Job) -> Iterator[str]:
 def _has_too_few_steps(job: Job) -> bool:
     """Return whether only loops with a smaller batch than the recipe's remain, and they have said what is missing."""
     waiting = [script for script in job.scripts if script.process.is_alive]
-    are_smaller = all(script.attempt.recipe.step_size < job.scenario.recipe.step_size for script in waiting)
-    return bool(waiting) and are_smaller and all(script.has_warned("ran out of") for script in waiting)
+    if not (waiting and job.steps):
+        return False
+    are_smaller = all(script.attempt.recipe.step_size < job.recipe_that_counts().step_size for script in waiting)
+    return are_smaller and all(script.has_warned("ran out of") for script in waiting)
 
 
 def _examples(steps: Iterable[Step]) -> Counter[int]:

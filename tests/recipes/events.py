@@ -63,12 +63,13 @@ def branch(job: Job) -> None:
 
 
 def lost_run(job: Job) -> None:
-    """Stop the run, and start a new one from the checkpoints of the scripts, beginning with the busiest."""
+    """Stop the run, and start a new one from the checkpoints of the scripts, with the same batch."""
     job.start()
     if _wait_for_event(job) and _stop_run(job):
         job.path = job.path.with_name("new-run")
         job.start_syncer()
-        first, *others = sorted(job.scripts, key=lambda script: -len(script.attempt.steps))
+        step_size = job.recipe_that_counts().step_size
+        first, *others = sorted(job.scripts, key=lambda script: script.attempt.recipe.step_size != step_size)
         attempt = job.join(first.attempt.machine).attempt
         job.wait_until(lambda: attempt.steps)
         for script in others:

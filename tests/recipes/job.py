@@ -137,6 +137,12 @@ class Job:
     def running(self) -> list[Program]:
         return [program for program in (*self.syncers, *self.scripts) if program.process.is_alive]
 
+    def recipe_that_counts(self) -> Recipe:
+        """Return the recipe that the user has stated, or else that of the first script to begin a step."""
+        if self.scenario.states_batch:
+            return self.scenario.recipe
+        return min(self.steps, key=lambda step: step.began_at).attempt.recipe
+
     def start(self) -> None:
         self.start_syncer()
         for machine in self.scenario.machines:

@@ -13,7 +13,7 @@ SEEDS = {
     "a loop with a break loses its partner": 546,
     "a loop cannot divide the steps that it counts": 1617,
     "a loop saves at its last step": 1372,
-    "a new run continues a checkpoint": 507,
+    "a new run continues a checkpoint": 12588,
     "a branch completes the recipe": 1679,
     "the syncer crashes before its first checkpoint": 2183,
     "two machines divide three batches with an auxiliary loss": 199,
