@@ -19,7 +19,7 @@ def test_manual_shows_the_stored_results(load):
     speedup = load("speedup")
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", speedup.PAGE.read_text("utf-8")))
     for name, table in speedup.tables(speedup.Runs(speedup.RESULTS)).items():
-        assert shown[name].strip() == table
+        assert shown.get(name, "").strip() == table
 
 
 def test_stamp_follows_imported_code_but_not_its_comments(load, tmp_path_factory):
