@@ -69,17 +69,19 @@ _WORDINGS = {
     WaitReason.RECONNECTION: _Wording("to reconnect", "The limit is --heartbeat-timeout-seconds."),
     WaitReason.RESTART: _Wording(
         "to continue the training",
-        "Restart it. To end without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine, or `hf-diloco "
+        "Restart that learner. To end without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine, or `hf-diloco "
         "stop RUN_DIR` if no other learner is left.",
     ),
-    WaitReason.ONLY_READER: _Wording("to return, because no other learner has its data", f"Restart it. {_EVICT}"),
+    WaitReason.ONLY_READER: _Wording(
+        "to return, because no other learner has its data", f"Restart that learner. {_EVICT}"
+    ),
     WaitReason.HELD_DATA: _Wording("to train the rest of its data", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.DELIVERY: _Wording("to deliver its work", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.END_OF_EPOCH: _Wording("to complete an epoch that may be the last", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.CONTINUATION: _Wording("to train the rest", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.LAST_STEPS: _Wording("to take its last steps", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.PAUSE: _Wording("to end a pause, such as an evaluation", _EVICT_WITH_LOSS, is_renewed=True),
-    WaitReason.SAVED_WORK: _Wording("to bring the steps in its checkpoint", f"Restart it. {_EVICT}"),
+    WaitReason.SAVED_WORK: _Wording("to bring the steps in its checkpoint", f"Restart that learner. {_EVICT}"),
     WaitReason.FINAL_UPDATES: _Wording("to send its last updates", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.DOWNLOAD: _Wording("to download the final model", _STOP_SYNCER, is_renewed=True),
     WaitReason.EXIT: _Wording("to disconnect", _STOP_SYNCER),
