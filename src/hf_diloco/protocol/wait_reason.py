@@ -69,8 +69,8 @@ _WORDINGS = {
     WaitReason.RECONNECTION: _Wording("to reconnect", "The limit is --heartbeat-timeout-seconds."),
     WaitReason.RESTART: _Wording(
         "to continue the training",
-        "Restart that learner. To end without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine, or `hf-diloco "
-        "stop RUN_DIR` if no other learner is left.",
+        "Restart that learner. To end without it, run `hf-diloco evict RUN_DIR {id}` on the syncer's machine, "
+        "or `hf-diloco stop RUN_DIR` if no other learner is left.",
     ),
     WaitReason.ONLY_READER: _Wording(
         "to return, because no other learner has its data", f"Restart that learner. {_EVICT}"
