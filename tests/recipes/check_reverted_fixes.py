@@ -26,7 +26,7 @@ REVERTS = {
     ),
     "a loop's share ignores its own count of steps": (
         Edit("integrations/loop/budget.py", "if num_left <= 0:", "if True:"),
-        {"a loop with a break loses its partner": "end:"},
+        {"a loop with a break loses its partner": "examples:"},
     ),
     "the run ends before a loop that counts its steps": (
         Edit("storage/run_spec.py", "LoopSteps if self.hello.step.takes_all_steps else RecipeSteps", "RecipeSteps"),

@@ -88,7 +88,7 @@ class Comparison:
         """Check which examples were trained. A learner's checkpoint only knows how many, so a lost run is exempt."""
         if self._recipe.num_epochs:
             missing = _examples(self._alone.steps) - _examples(self._partly_merged)
-            if missing.total() > self._tolerance:
+            if missing:
                 yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
         else:
             num_distinct, num_alone = len(_examples(self._partly_merged)), len(_examples(self._alone.steps))
@@ -194,9 +194,12 @@ class Comparison:
             is_announced = self._recipe.saves_in_loop and script.has_said("The final model is in RUN_DIR/model")
             if script.attempt in self._finishers and script.attempt not in savers and not is_announced:
                 yield f"save: {script.process.name} ends without saving its model"
-        for attempt in savers:
-            if read_marks(attempt.directory / "final") != self._marks:
-                yield f"save: the model of {attempt.directory.name} is not the final one"
+            # Loops that add examples can use up their passes over a stream before their steps.
+            may_run_out = self._takes_all_steps and self._recipe.data != "table"
+            if may_run_out and script.has_said("holds this learner's local parameters"):
+                continue
+            if script.attempt in savers and read_marks(script.attempt.directory / "final") != self._marks:
+                yield f"save: the model of {script.process.name} is not the final one"
         # A script that starts again without a checkpoint has more steps left than the run.
         if is_undisturbed and self._finishers:
             num_idle = min(attempt.num_idle_steps for attempt in self._finishers)

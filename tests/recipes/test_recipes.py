@@ -16,6 +16,7 @@ SEEDS = {
     "a new run continues a checkpoint": 12588,
     "a branch completes the recipe": 1679,
     "the syncer crashes before its first checkpoint": 2183,
+    "the syncer crashes while a learner still follows its first schedule": 1138,
     "two machines divide three batches with an auxiliary loss": 199,
 }
 

@@ -43,7 +43,10 @@ class Schedules:
         held, at_step = hello.schedule or (Schedule(decay_factor=self._config.weight_decay_factor), 0)
         adaptation = adaptation._replace(steps_set_back=held.steps_set_back)
         learner = self._learners[learner_id] = _Learner(adaptation, held, at_step)
-        if at_step and run.progress:  # its next report tells which of its steps the progress refers to
+        # Only its next report tells which of its steps the progress refers to. A learner that extrapolates correctly
+        # still holds the schedule of its step 0, however many it has taken since.
+        may_have_trained = at_step or (hello.schedule is not None and hello.global_step)
+        if may_have_trained and run.progress:
             return None
         # The member may still describe a previous process, so the next report decides whether this one stands by.
         wanted = self._wanted(learner_id, run)._replace(stands_by=held.stands_by)
