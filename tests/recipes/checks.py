@@ -88,7 +88,8 @@ class Comparison:
         """Check which examples were trained. A learner's checkpoint only knows how many, so a lost run is exempt."""
         if self._recipe.num_epochs:
             missing = _examples(self._alone.steps) - _examples(self._partly_merged)
-            if missing:
+            # A loop that lacks even one step for its epochs ends the run early, or makes it wait.
+            if missing.total() > (0 if self._recipe.shape == "break" else self._tolerance):
                 yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
         else:
             num_distinct, num_alone = len(_examples(self._partly_merged)), len(_examples(self._alone.steps))
