@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
-from statistics import mean
+from statistics import mean, median
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.job import Job, train_alone
-from recipes.scenario import Recipe
-from recipes.training import PEAK_RATE, Attempt, Step, read_marks
+from recipes.training import PEAK_RATE, Step, read_marks
 
 _EXAMPLES_TOLERANCE = 0.02
+_SCALING_TOLERANCE = 0.03
 _LOSS_TOLERANCE = 0.05
 _WEIGHT_TOLERANCE = 0.15
+_NUM_RECENT_STEPS = 4
 _MAX_IDLE_STEPS = 3
 _MAX_STEPS_TO_WARN = 10
 _OTHER_BATCH = "recipe's batch"
@@ -31,8 +33,9 @@ class Comparison:
     def __init__(self, job: Job) -> None:
         self._job = job
         self._scenario = job.scenario
-        self._recipe = self._recipe_that_counts()
+        self._recipe = job.recipe_that_counts()
         self._alone = train_alone(self._recipe)
+        self._totals = [0, *accumulate(len(step.examples) for step in job.steps)]
         self._marks = read_marks(job.directory.model)
         self._merged = [job.steps[mark] for mark in sorted(set.intersection(*self._marks))]
         self._partly_merged = [job.steps[mark] for mark in sorted(set.union(*self._marks))]
@@ -42,6 +45,9 @@ class Comparison:
         self._num_expected = count(self._alone.steps)
         step_of_each = sum(machine.recipe.step_size for machine in self._scenario.machines)
         self._tolerance = max(_EXAMPLES_TOLERANCE * self._num_expected, step_of_each)
+        if self._scenario.event == "lost_run":
+            # A checkpoint also holds the steps that other learners delivered after it had last heard of the position.
+            self._tolerance += step_of_each
         self._takes_all_steps = any(script.has_said("takes all of its") for script in job.scripts)
 
     def __str__(self) -> str:
@@ -52,15 +58,10 @@ class Comparison:
         yield from self._check_warnings()
         yield from self._check_single_learner()
         yield from self._check_rates()
+        yield from self._check_batch()
         yield from self._check_losses()
         yield from self._check_saves()
         yield from self._check_time()
-
-    def _recipe_that_counts(self) -> Recipe:
-        """Return the recipe that the user has stated, or else that of the first script to begin a step."""
-        if self._scenario.states_batch:
-            return self._scenario.recipe
-        return min(self._job.steps, key=lambda step: step.began_at).attempt.recipe
 
     @property
     def _max_examples(self) -> int:
@@ -87,17 +88,23 @@ class Comparison:
         """Check which examples were trained. A learner's checkpoint only knows how many, so a lost run is exempt."""
         if self._recipe.num_epochs:
             missing = _examples(self._alone.steps) - _examples(self._partly_merged)
-            if missing.total() > self._tolerance:
+            # A loop that lacks even one step for its epochs ends the run early, or makes it wait.
+            if missing.total() > (0 if self._recipe.shape == "break" else self._tolerance):
                 yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
         else:
             num_distinct, num_alone = len(_examples(self._partly_merged)), len(_examples(self._alone.steps))
-            if num_distinct < num_alone - self._tolerance:
+            # The examples of a step that fails twice are suspect, and a run by steps may end before it tries them.
+            num_suspect = self._tolerance if self._recipe.finds_batch_size else 0
+            if num_distinct < num_alone - num_suspect - self._tolerance:
                 yield f"other examples: the model has {num_distinct} distinct ones instead of {num_alone}"
 
     def _check_warnings(self) -> Iterator[str]:
         """Check that both terminals mention a batch that is not the recipe's, and only such a batch."""
         for script in self._job.scripts:
             differs = script.attempt.recipe.step_size != self._recipe.step_size
+            # While another script is still searching for its batch, that one may briefly be the recipe's.
+            if self._recipe.finds_batch_size and not differs:
+                continue
             if len(script.attempt.steps) > _MAX_STEPS_TO_WARN and differs != script.has_warned(_OTHER_BATCH):
                 yield f"warning: {script.process.name} {'does not warn' if differs else 'warns'} of its batch"
             elif script.has_warned(_OTHER_BATCH) and not any(one.has_warned("recipe") for one in self._job.syncers):
@@ -110,29 +117,17 @@ class Comparison:
                 yield "single learner: its steps or their rates differ from those of plain training"
 
     def _check_rates(self) -> Iterator[str]:
-        """Check that each merged step has a rate that one machine has at about the same point of the data.
-
-        A learner never waits, so it only knows the position from the start of its previous step. Nor can it know which
-        examples will be lost. The point thus lies between the merged examples at that time and all until its own end.
-        """
+        """Check that each merged step has a rate that one machine has at about the same point of the data."""
         alone = self._alone.steps
         starts = [0, *accumulate(len(step.examples) for step in alone)]
         rates = [step.scheduled_rate for step in alone]
         rates.append(0.0 if self._recipe.schedule in ("linear", "cosine") else PEAK_RATE)
         slack = self._tolerance + self._recipe.step_size
-        previous: dict[Attempt, Step] = {}
         for step in self._merged:
-            informed_at = previous.get(step.attempt, step).began_at
-            previous[step.attempt] = step
             # It takes two steps to see how such a loop advances its scheduler.
             if self._recipe.shape == "by hand" and step in step.attempt.steps[:2]:
                 continue
-            earlier = [other for other in self._merged if other.ended_at <= informed_at]
-            first = min(count(earlier), starts[-1])
-            if self._takes_all_steps and earlier:
-                own_steps = Counter(other.attempt.machine for other in earlier)
-                first = min(first, max(own_steps.values()) * self._recipe.step_size)
-            last = count(other for other in self._job.steps if other.ended_at < step.ended_at)
+            first, last = self._possible_positions(step)
             near = [rate for start, rate in zip(starts, rates, strict=True) if first - slack <= start <= last + slack]
             if not min(near) - 1e-12 <= step.scheduled_rate <= max(near) + 1e-12:
                 yield (
@@ -140,6 +135,37 @@ class Comparison:
                     f"after {first} to {last} examples, where one machine has {min(near):.3g} to {max(near):.3g}"
                 )
                 return
+
+    def _possible_positions(self, step: Step) -> tuple[int, int]:
+        """Return the fewest and the most examples that a learner may take to precede its step.
+
+        It never waits, so it only knows the position from the start of its previous step, and extrapolates from its
+        recent steps. It cannot know that examples will be lost, or that another machine has just left.
+        """
+        recent = [own for own in step.attempt.steps if own.ended_at < step.ended_at][-_NUM_RECENT_STEPS:] or [step]
+        informed_at = recent[-1].began_at
+        merged = [other for other in self._merged if other.ended_at <= informed_at]
+        first = min(count(merged), self._num_expected)
+        if self._takes_all_steps and merged:
+            num_steps = max(Counter(other.attempt.machine for other in merged).values())
+            first = min(first, num_steps * self._recipe.step_size)
+        per_step = max(self._trained_until(own.ended_at) - self._trained_until(own.began_at) for own in recent)
+        extrapolated = self._trained_until(informed_at) + 2 * per_step
+        return first, max(self._trained_until(step.ended_at), extrapolated) - len(step.examples)
+
+    def _trained_until(self, seconds: float) -> int:
+        return self._totals[bisect_right(self._job.steps, seconds, key=lambda step: step.ended_at)]
+
+    def _check_batch(self) -> Iterator[str]:
+        """Check that the optimizer is not scaled for a larger batch if even the slowest machine can take its share."""
+        machines = self._scenario.machines
+        if self._recipe.shape == "by hand" or any(machine.recipe != self._recipe for machine in machines):
+            return
+        speeds = [1 / machine.example_seconds for machine in machines]
+        if self._recipe.accumulation * min(speeds) >= sum(speeds):
+            factor = median(step.applied_rate / step.scheduled_rate for step in self._merged if step.scheduled_rate)
+            if factor > 1 + _SCALING_TOLERANCE:
+                yield f"batch: it could be divided, but the rate is multiplied by {factor:.3g}"
 
     def _check_losses(self) -> Iterator[str]:
         # Such a loop is never divided, and gives the short steps at the end of its data less weight by itself.
@@ -169,9 +195,12 @@ class Comparison:
             is_announced = self._recipe.saves_in_loop and script.has_said("The final model is in RUN_DIR/model")
             if script.attempt in self._finishers and script.attempt not in savers and not is_announced:
                 yield f"save: {script.process.name} ends without saving its model"
-        for attempt in savers:
-            if read_marks(attempt.directory / "final") != self._marks:
-                yield f"save: the model of {attempt.directory.name} is not the final one"
+            # Loops that add examples can use up their passes over a stream before their steps.
+            may_run_out = self._takes_all_steps and self._recipe.data != "table"
+            if may_run_out and script.has_said("holds this learner's local parameters"):
+                continue
+            if script.attempt in savers and read_marks(script.attempt.directory / "final") != self._marks:
+                yield f"save: the model of {script.process.name} is not the final one"
         # A script that starts again without a checkpoint has more steps left than the run.
         if is_undisturbed and self._finishers:
             num_idle = min(attempt.num_idle_steps for attempt in self._finishers)
@@ -198,13 +227,23 @@ def check_exits(job: Job) -> Iterator[str]:
         yield f"exit code: {syncer.exit_code} from the syncer, after {syncer.terminal[-1:]}"
     for script in job.scripts:
         runs_out_of_memory = script.attempt.recipe != script.attempt.machine.recipe
-        if script.exit_code not in (None, int(runs_out_of_memory)):
+        is_too_late = script.started_at > syncer.exited_at
+        if script.exit_code not in (None, int(runs_out_of_memory or is_too_late)):
             yield f"exit code: {script.exit_code} from {script.process.name}, after {script.process.output[-1:]}"
-    if job.running:
+    if job.running and not _has_too_few_steps(job):
         names = ", ".join(program.process.name for program in job.running)
         yield f"end: nothing trains after {count(job.steps)} examples, but these still wait: {names}"
-    elif not job.directory.model.exists():
+    elif not job.running and not job.directory.model.exists():
         yield "end: the syncer has saved no model"
+
+
+def _has_too_few_steps(job: Job) -> bool:
+    """Return whether only loops with a smaller batch than the recipe's remain, and they have said what is missing."""
+    waiting = [script for script in job.scripts if script.process.is_alive]
+    if not (waiting and job.steps):
+        return False
+    are_smaller = all(script.attempt.recipe.step_size < job.recipe_that_counts().step_size for script in waiting)
+    return are_smaller and all(script.has_warned("ran out of") for script in waiting)
 
 
 def _examples(steps: Iterable[Step]) -> Counter[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import traceback
@@ -15,6 +16,7 @@ from simulation.scheduler import scheduler
 from simulation.services import hf_diloco
 from simulation.threads import Event, Thread
 
+from hf_diloco.errors import SyncerUnreachableError
 from hf_diloco.integrations.autoattach import hooks
 from hf_diloco.launcher.learner import as_variables
 from hf_diloco.storage.run_directory import RunDirectory
@@ -39,6 +41,7 @@ class Program:
     def __init__(self, name: str, main: Callable[[], int], delay_seconds: float = 0.0) -> None:
         self.process = scheduler.new_process(name)
         self.exit_code: int | None = None
+        self.started_at = self.exited_at = math.inf
         self.is_interrupted = False
         self.exited = Event()
         self.process.at_exit.append(self.exited.set)
@@ -74,7 +77,9 @@ class Program:
         self._main_task = getcurrent()
         scheduler.sleep(delay_seconds)
         scheduler.note(f"{self.process.name} starts")
+        self.started_at = scheduler.now
         self.exit_code = main()
+        self.exited_at = scheduler.now
         scheduler.note(f"{self.process.name} exits with {self.exit_code}")
         self.process.kill()
 
@@ -96,7 +101,7 @@ class Script(Program):
                 _SCRIPTS[self.attempt.recipe.shape](self.attempt)
         except SystemExit as error:
             exit_code = error.code or 0
-        except torch.OutOfMemoryError:
+        except (torch.OutOfMemoryError, SyncerUnreachableError):
             return 1
         isolation.run_exit_handlers()
         return exit_code
@@ -131,6 +136,12 @@ class Job:
     @property
     def running(self) -> list[Program]:
         return [program for program in (*self.syncers, *self.scripts) if program.process.is_alive]
+
+    def recipe_that_counts(self) -> Recipe:
+        """Return the recipe that the user has stated, or else that of the first script to begin a step."""
+        if self.scenario.states_batch:
+            return self.scenario.recipe
+        return min(self.steps, key=lambda step: step.began_at).attempt.recipe
 
     def start(self) -> None:
         self.start_syncer()
