@@ -88,14 +88,12 @@ class Comparison:
         """Check which examples were trained. A learner's checkpoint only knows how many, so a lost run is exempt."""
         if self._recipe.num_epochs:
             missing = _examples(self._alone.steps) - _examples(self._partly_merged)
-            # A loop that lacks even one step for its epochs ends the run early, or makes it wait.
-            if missing.total() > (0 if self._recipe.shape == "break" else self._tolerance):
+            # A loop that accumulates by hand may not take a step for the last batches of a pass.
+            if missing.total() > (self._tolerance if self._recipe.shape == "by hand" else 0):
                 yield f"other examples: the model lacks {missing.total()} of those that one machine trains"
         else:
             num_distinct, num_alone = len(_examples(self._partly_merged)), len(_examples(self._alone.steps))
-            # The examples of a step that fails twice are suspect, and a run by steps may end before it tries them.
-            num_suspect = self._tolerance if self._recipe.finds_batch_size else 0
-            if num_distinct < num_alone - num_suspect - self._tolerance:
+            if num_distinct < num_alone - self._tolerance:
                 yield f"other examples: the model has {num_distinct} distinct ones instead of {num_alone}"
 
     def _check_warnings(self) -> Iterator[str]:

@@ -10,6 +10,7 @@ import pytest
 SEEDS = {
     "a small machine connects first": 226,
     "the first attempt runs out of memory": 233,
+    "a late machine searches for its batch size": 1089,
     "a loop with a break loses its partner": 546,
     "a loop cannot divide the steps that it counts": 1617,
     "a loop saves at its last step": 1372,

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from accelerate.data_loader import DataLoaderDispatcher
+from accelerate.utils.memory import should_reduce_batch_size
 from transformers import Trainer, TrainerControl, TrainerState
 
 from hf_diloco.data.partition.iterables import selects_by_content
@@ -168,7 +169,10 @@ class TrainerData:
         try:
             loss = original(model, inputs, *args, **kwargs)
         except Exception as error:
-            self._feed.fail(error)
+            # The search for a batch size fails repeatedly on the same examples, which would get them skipped.
+            source = self._feed.source
+            may_shrink = self._trainer.args.auto_find_batch_size and source.batch_size > source.num_ranks
+            self._feed.fail(error, is_expected=may_shrink and should_reduce_batch_size(error))
             raise
         return self._loss.logged(loss) if self._loss else loss
 

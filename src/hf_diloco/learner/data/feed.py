@@ -160,9 +160,9 @@ class DataFeed(ABC):
         self._rows = []
         self._has_set_aside &= not is_step
 
-    def fail(self, error: BaseException) -> None:
-        """Tell the syncer about an exception that ends training, so that it can name the error of bad data."""
-        self._report_end(DataFault("lost", (), error="" if is_blameless(error) else describe(error)))
+    def fail(self, error: BaseException, *, is_expected: bool = False) -> None:
+        """Tell the syncer about an exception that ends training. Unless it is expected, the data may be blamed."""
+        self._report_end(DataFault("lost", (), error="" if is_expected or is_blameless(error) else describe(error)))
 
     def close(self) -> None:
         """Stop the DataLoader workers. Idempotent."""
