@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hf_diloco.algorithm.batch_scaling import Contributor, Scaling, batch_growth, divide_batch, scaling_for
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.pace import StepTimer
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
@@ -23,6 +24,9 @@ class _Learner:
     spec: StepSpec
     held_share: float
     wanted_share: float
+    num_steps: int = 0
+    # Its clock counts shares instead of seconds, so it averages them exactly as the learner averages its step times.
+    share_timer: StepTimer = field(default_factory=StepTimer)
 
 
 class Recipe:
@@ -114,6 +118,22 @@ class Recipe:
         """Return how many steps of the recipe a step of a learner trains on average, or 0 if it is not connected."""
         learner = self._learners.get(learner_id)
         return learner.held_share * learner.spec.num_examples / self.batch_size if learner else 0.0
+
+    def record_steps(self, learner_id: int, num_steps: int) -> None:
+        """Record that a learner's process has taken ``num_steps`` in all, the new ones with its present share."""
+        learner = self._learners[learner_id]
+        num_new = num_steps - learner.num_steps if learner.num_steps else min(num_steps, 2)
+        learner.num_steps = num_steps
+        for _ in range(num_new):
+            learner.share_timer.begin(0.0)
+            learner.share_timer.step(learner.held_share)
+
+    def step_time_factor(self, learner_id: int) -> float:
+        """Return a learner's present step time relative to the average that it reports, which lags behind its share."""
+        learner = self._learners.get(learner_id)
+        if learner is None or not learner.share_timer.step_seconds:
+            return 1.0
+        return learner.held_share / learner.share_timer.step_seconds
 
     def review(self, outer_step: int) -> None:
         """Follow the learners and their speeds, once per global step."""

@@ -108,7 +108,7 @@ class Measure:
         # make the schedule run ahead, so they count at most one step of each learner.
         is_cautious = member.steps < 2 or len(self._workload.recorded.data.shares_left) > 1
         if not is_cautious:
-            return self._share_per_second(member) * member.step_seconds
+            return self._share_per_second(member) * member.step_seconds * self._step_time_factor(member)
         share = sum(
             self._workload.share_of_step(one) * min(member.step_seconds / one.step_seconds, 1)
             for one in self._rounds.members.working
@@ -119,10 +119,19 @@ class Measure:
         """Return the speed of the run. All learners are visited only after a step, a merge or a change of role."""
         if self._working is not self._rounds.members.working:
             self._working = self._rounds.members.working
-            self._speeds = {one.learner_id: self._workload.share_per_second(one) for one in self._working}
+            self._speeds = {one.learner_id: self._speed_of(one) for one in self._working}
         elif reporter.learner_id in self._speeds:
-            self._speeds[reporter.learner_id] = self._workload.share_per_second(reporter)
+            self._speeds[reporter.learner_id] = self._speed_of(reporter)
         return sum(self._speeds.values())
+
+    def _speed_of(self, member: Member) -> float:
+        return self._workload.share_per_second(member) / self._step_time_factor(member)
+
+    def _step_time_factor(self, member: Member) -> float:
+        # In the other units, the size of a step is an average too, which lags together with the time.
+        if self._recipe is None or self._workload.length.unit is not Unit.RECIPE_STEPS:
+            return 1.0
+        return self._recipe.step_time_factor(member.learner_id)
 
     def _recipe_steps(self, batch: RecipeBatch) -> float:
         """Return how many steps the recipe would take for the whole run, or 0 if that is unknown."""

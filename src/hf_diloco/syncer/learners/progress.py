@@ -214,6 +214,7 @@ class SharedProgress:
             self._batch.record_step(learner_id)
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))
         if self.recipe is not None:
+            self.recipe.record_steps(learner_id, report.steps)
             self.recipe.review(self._rounds.outer_step)
         self._measure.estimate(member)
         position = self._measure.position(member)
