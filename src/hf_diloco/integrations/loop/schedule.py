@@ -60,6 +60,7 @@ class LoopSchedule:
 
     Attributes:
         accumulation: The number of gradient accumulation steps that the script performs manually, outside Accelerate.
+        implied_accumulation: The value at which the schedulers end with a run by epochs.
         restored_step: The schedulers' step on joining, or 0 if the learning rate still had its initial value.
         is_periodic: Whether the learning rate rises again after the length that the schedulers are built for.
     """
@@ -70,13 +71,13 @@ class LoopSchedule:
         self.restored_step = position_of(schedulers) if has_moved else 0
         self.is_periodic = any(isinstance(unwrap(one)[0], CosineAnnealingLR) for one in schedulers)
         self.num_updates = 0  # since joining
-        self.accumulation = 1
+        self.accumulation = self.implied_accumulation = 1
         self.per_step: list[ScheduleFollower] = []
         self._schedulers = schedulers
         self._member = member
         self._batches_per_step = accelerator.gradient_accumulation_steps
         self._counts = self._read_counts()
-        self._is_trusted = False
+        self._is_trusted = self._began_at_end = False
 
     def trust(self) -> None:
         """Skip the detection of per-step schedulers, and synchronize all schedulers with the global step now."""
@@ -85,12 +86,16 @@ class LoopSchedule:
         self.follow()
         self._counts = self._read_counts()
 
-    def after_update(self, num_batches: int) -> None:
+    def after_update(self, num_batches: int, *, is_at_end: bool = False) -> None:
         """Record an optimizer step that used ``num_batches`` batches. Call this between batches."""
         self.num_updates += 1
         if self.num_updates <= 2:
             self.accumulation = max(self.accumulation, num_batches // self._batches_per_step)
+        # If the end of a late learner's data has cut its first update, the second may only be the remainder.
+        if self.num_updates == 2 and self.accumulation > 1 and self._began_at_end:
+            self.accumulation = max(self.accumulation, self.implied_accumulation)
         if self.num_updates == 1:
+            self._began_at_end = is_at_end
             counts = zip(self._schedulers, self._counts, self._read_counts(), strict=True)
             self.per_step = [ScheduleFollower(one) for one, before, after in counts if after != before]
         if self.num_updates > 1 or self._is_trusted:  # `if step % n == 0` makes the first update a short one

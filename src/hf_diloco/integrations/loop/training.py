@@ -146,6 +146,8 @@ class AttachedTraining:
             session.data.counts_passes = self.contract.starts_with_run
         if scheduled.total_steps == self.contract.planned_updates:
             self._schedule.trust()
+        elif scheduled.total_steps and member.is_by_epochs:
+            self._schedule.implied_accumulation = round(self.contract.planned_updates / scheduled.total_steps)
         if accelerator.is_main_process:
             self._announce(setup.length)
         if member.has_ended:
@@ -237,7 +239,9 @@ class AttachedTraining:
             self._mark_trained()  # by loss.backward()
         self._step()
         if self.is_open and self._num_unscheduled:
-            self._schedule.after_update(self._num_unscheduled)
+            self._schedule.after_update(
+                self._num_unscheduled, is_at_end=self._accelerator.gradient_state.end_of_dataloader
+            )
             self._num_unscheduled = 0
             if self._schedule.num_updates <= 2:
                 self.contract.check_schedule()
