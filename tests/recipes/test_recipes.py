@@ -18,6 +18,9 @@ SEEDS = {
     "a branch completes the recipe": 1679,
     "the syncer crashes before its first checkpoint": 2183,
     "the syncer crashes while a learner still follows its first schedule": 1138,
+    "the share of a slow machine shrinks": 1103,
+    "a loop that accumulates by hand returns near the end": 1039,
+    "a slow loop completes its steps alone": 20,
     "two machines divide three batches with an auxiliary loss": 199,
 }
 

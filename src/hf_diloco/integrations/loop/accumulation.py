@@ -49,6 +49,7 @@ class DividedAccumulation:
         self._member = member
         self._budget = budget
         self._counter = BatchCounter()
+        self._has_divided = False
         self._is_step_due = False
         self._num_left_out = self._num_added = 0
         self._loss_factor = 1.0
@@ -101,7 +102,9 @@ class DividedAccumulation:
             return self._budget.share_with_reserve(schedule, feed.latest_progress / feed.spec.limit)
         if not self._member.learner.recipe_steps:
             return schedule.batch_share
-        return self._budget.share_until_last_step(schedule, has_divided=self.num_spare_batches > 0)
+        # Before this process has had another share, `count_examples` would take a short step for a whole one.
+        self._has_divided |= schedule.batch_share != 1
+        return self._budget.share_until_last_step(schedule, has_divided=self._has_divided)
 
     def _keep_whole(self) -> None:
         if self.is_divisible:

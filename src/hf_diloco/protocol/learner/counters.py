@@ -35,6 +35,7 @@ class Counters:
     _read: StepRead = field(default_factory=StepRead, init=False)
     # With several ranks or on an accelerator, a step is counted later, when its tokens are known.
     _uncounted_examples: list[int] = field(default_factory=list, init=False)
+    _has_divided: bool = field(default=False, init=False)
 
     @property
     def work(self) -> Work:
@@ -47,7 +48,10 @@ class Counters:
 
     def end_step(self, schedule: Schedule, *, is_divisible: bool) -> None:
         """Keep the examples of a step that has followed ``schedule`` until :meth:`count` includes that step."""
-        self._uncounted_examples.append(count_examples(self._read, schedule, is_divisible=is_divisible))
+        self._has_divided |= schedule.batch_share != 1
+        self._uncounted_examples.append(
+            count_examples(self._read, schedule, is_divisible=is_divisible, has_divided=self._has_divided)
+        )
         self._read = StepRead()
 
     def count(self, num_steps: int, num_tokens: int) -> None:

@@ -37,8 +37,12 @@ class StepRead(NamedTuple):
         return cls(size_of(spans))
 
 
-def count_examples(read: StepRead, schedule: Schedule, *, is_divisible: bool) -> int:
-    """Return the examples that a step counts for. ``is_divisible`` says whether the run can choose its batches."""
+def count_examples(read: StepRead, schedule: Schedule, *, is_divisible: bool, has_divided: bool = False) -> int:
+    """Return the examples that a step counts for.
+
+    ``is_divisible`` says whether the run can choose the step's batches, and ``has_divided`` whether it has done so for
+    an earlier one. A loop may then take short steps even with the whole share, to fit its own count of steps.
+    """
     recipe_batch, whole_step = int(schedule.recipe_batch), int(schedule.step_examples)
     if not recipe_batch:
         return read.num_examples
@@ -46,7 +50,7 @@ def count_examples(read: StepRead, schedule: Schedule, *, is_divisible: bool) ->
         return schedule.part_of(whole_step) if is_divisible else whole_step
     # A loop that accumulates by its own count reads more than it has declared, and so does its recipe.
     num_examples = read.num_examples if is_divisible else min(read.num_examples, whole_step)
-    is_undivided = schedule.batch_share == 1 or not is_divisible
+    is_undivided = (schedule.batch_share == 1 and not has_divided) or not is_divisible
     if is_undivided and num_examples <= whole_step == recipe_batch:
         # This is a step of the recipe itself, however the script treats the end of an epoch or a stream.
         return recipe_batch
