@@ -93,3 +93,11 @@ def test_at_most_one_pair_in_twenty_may_need_an_exception():
 def test_slow_links_stand_by_although_the_shared_format_is_too_large_for_them():
     pair = run_pair(*draw_pair(4203))
     assert problems_of(pair) == [], str(pair)
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.xfail(reason="docs/tuning.md: a run by steps may leave its last steps to a slower machine", strict=True)
+def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
+    pair = run_pair(*draw_pair(8272))
+    assert problems_of(pair) == [], str(pair)

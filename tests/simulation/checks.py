@@ -156,7 +156,7 @@ class _FinishedRun:
         budget = run.budget
         if applies(Check.BUDGET, not self._continues_lost_run and not self._was_ended_by_its_users()):
             scenario = self._world.scenario
-            step_tokens = len(run.learners) * BATCH_SIZE
+            step_tokens = len(self._status.learners) * BATCH_SIZE
             # The learners round to the nearest step, and complete the one during which they hear of the end.
             num_late_steps = 1.5 + 2 * scenario.links.latency_seconds / scenario.step_seconds
             unheard = sum(len(step.examples) for step in self._world.steps if step.is_cut_off)
