@@ -8,7 +8,7 @@ from hf_diloco.protocol.wait_reason import WaitReason
 from pairs.checks import problems_of, run_pair
 from pairs.exceptions import are_too_many, exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair
-from pairs.runs import Waited
+from pairs.runs import Waited, run_job
 
 pytestmark = pytest.mark.fast
 
@@ -59,6 +59,14 @@ def test_end_waits_for_a_long_evaluation_of_the_learner_that_holds_most_of_the_w
     pausing = replace(FAR, upload_seconds=700, incident=Incident("pause", at_seconds=70, away_seconds=1900))
     pair = checked_pair(replace(NEAR, step_seconds=32), pausing, "tokens", 100)
     assert pair.with_extra.merged == pair.with_extra.trained
+
+
+def test_wait_is_named_if_a_learner_stands_by_for_one_on_a_fast_link_that_pauses():
+    near = replace(NEAR, incident=Incident("pause", at_seconds=45, away_seconds=200))
+    far = replace(NEAR, upload_seconds=100, download_seconds=20)
+    outcome = run_job(Job(unit="tokens", length=90, machines=(near, far), num_fragments=2))
+    assert outcome.seconds > 245
+    assert any(wait.learner_id == 0 and wait.ended_at - wait.began_at > 150 for wait in outcome.waits), outcome.log
 
 
 def delayed(pair, seconds, waits):

@@ -127,8 +127,10 @@ class Waits:
             for member in self._deliveries.at_risk(now):
                 until = _hangs_at(member) if member.connection in LINKED else self._reconnects_by(member)
                 yield Wait(member.learner_id, WaitReason.DELIVERY, until)
+        # Those that stand by have left the rest to the others, even if no work is at risk.
+        is_left_to_others = has_finished or (Activity.STANDING_BY in activities and not self._deliveries.at_risk(now))
         for member in linked:
-            if has_finished and member.activity is Activity.ACTIVE:
+            if is_left_to_others and member.activity is Activity.ACTIVE:
                 yield Wait(member.learner_id, WaitReason.CONTINUATION, _continues_by(member))
 
     # From then until the final merges
