@@ -8,7 +8,7 @@ from hf_diloco.protocol.wait_reason import WaitReason
 from pairs.checks import problems_of, run_pair
 from pairs.exceptions import are_too_many, exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair
-from pairs.runs import Waited
+from pairs.runs import Waited, run_job
 
 pytestmark = pytest.mark.fast
 
@@ -61,6 +61,14 @@ def test_end_waits_for_a_long_evaluation_of_the_learner_that_holds_most_of_the_w
     assert pair.with_extra.merged == pair.with_extra.trained
 
 
+def test_wait_is_named_if_a_learner_stands_by_for_one_on_a_fast_link_that_pauses():
+    near = replace(NEAR, incident=Incident("pause", at_seconds=45, away_seconds=200))
+    far = replace(NEAR, upload_seconds=100, download_seconds=20)
+    outcome = run_job(Job(unit="tokens", length=90, machines=(near, far), num_fragments=2))
+    assert outcome.seconds > 245
+    assert any(wait.learner_id == 0 and wait.ended_at - wait.began_at > 150 for wait in outcome.waits), outcome.log
+
+
 def delayed(pair, seconds, waits):
     return pair._replace(with_extra=replace(pair.with_extra, seconds=pair.without.seconds + seconds, waits=waits))
 
@@ -92,4 +100,12 @@ def test_at_most_one_pair_in_twenty_may_need_an_exception():
 
 def test_slow_links_stand_by_although_the_shared_format_is_too_large_for_them():
     pair = run_pair(*draw_pair(4203))
+    assert problems_of(pair) == [], str(pair)
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.xfail(reason="docs/tuning.md: a run by steps may leave its last steps to a slower machine", strict=True)
+def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
+    pair = run_pair(*draw_pair(8272))
     assert problems_of(pair) == [], str(pair)
