@@ -168,8 +168,8 @@ class InitialModel:
 
         Returns a warning message if training took place but no learner sent its running statistics.
         """
-        names = self._average.names - self._oversized_sources.keys()
-        self.update(self._average.average(names, tokens, is_final=True), outer_step)
+        averaged = self._average.names - self._oversized_sources.keys()
+        self.update(self._average.average(averaged, tokens, is_final=True), outer_step)
         sizes = {name: value.nbytes for name, value in self.changed.items()}
         if returned := smallest_within(sizes, MAX_RETURNED_BYTES):
             self.final_buffers = pack_tensors({name: self.changed[name] for name in returned})
