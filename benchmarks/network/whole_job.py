@@ -7,8 +7,7 @@ One machine trains without the padding, which is then added to its time. If it e
 parts of the data, to find the time that it needs for equal quality.
 
 By default, all weights of a random Llama of 4 M parameters are trained, and the links are scaled down with it.
-`--main-job` instead fine-tunes a Hub model with the LoRA settings of TRL's sft.py, on links of 20 Mbit/s up and 100
-down. Its steps have one batch for each learner, and are about as short as two cores allow.
+`--main-job` instead fine-tunes a Hub model with the LoRA recipe of TRL's sft.py, on links of 20 Mbit/s up and 100 down.
 Exits with 1 if a healthy learner was disconnected, or if the speedup on equal data is below 0.75 per machine, or 0.6
 until every `train()` has returned. Needs root, gcc and iproute2.
 
@@ -56,12 +55,12 @@ SMALL_JOB = {
 }
 MAIN_JOB = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "steps": 120,
-    "step_seconds": 2.2,
+    "steps": 40,
+    "step_seconds": 16.0,
     "learning_rate": 2e-4,
     "example_tokens": 24,
     "batch_size": 2,
-    "accumulation": 2,
+    "accumulation": 8,
     "lora_rank": 32,
     "upload_mbit": 20.0,
 }
