@@ -14,6 +14,7 @@ SEEDS = {
     "a loop with a break loses its partner": 546,
     "a loop cannot divide the steps that it counts": 1617,
     "a loop saves at its last step": 1372,
+    "a late loop writes a checkpoint but misses its last step": 1174,
     "a new run continues a checkpoint": 12588,
     "a branch completes the recipe": 1679,
     "the syncer crashes before its first checkpoint": 2183,

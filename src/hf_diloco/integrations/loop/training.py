@@ -295,16 +295,19 @@ class AttachedTraining:
                 f"the script's last known save was after {self._saved_after} of its {self._num_trained} steps, before "
                 "the final merges. The final model is in RUN_DIR/model."
             )
-        elif self.member.learner.recipe_steps and not self._after_run.has_saved and self._may_have_missed_last_step():
+        elif self.member.learner.recipe_steps and self._may_have_missed_last_step(has_saved=self._after_run.has_saved):
             say(
-                "the script has ended, and no save of its model was seen. If it saves only at its last step, the run "
-                "was complete before this learner got there. The final model is in RUN_DIR/model."
+                "if the script saves its model only at its last step, the run was complete before this learner got "
+                "there. The final model is in RUN_DIR/model."
             )
 
-    def _may_have_missed_last_step(self) -> bool:
+    def _may_have_missed_last_step(self, *, has_saved: bool) -> bool:
+        # A save after the run may have been only a periodic checkpoint.
+        if not self._is_past_plan:
+            return True
         # A script that derives its step from the number of batches falls behind when its steps are divided.
         accumulation = self.session.accumulation
-        return not self._is_past_plan or (accumulation is not None and accumulation.num_spare_batches > 0)
+        return not has_saved and accumulation is not None and accumulation.num_spare_batches > 0
 
     def remove(self) -> None:
         """Disconnect and remove all hooks."""
