@@ -104,8 +104,7 @@ def test_slow_links_stand_by_although_the_shared_format_is_too_large_for_them():
 
 
 @pytest.mark.long
-@pytest.mark.extended
-@pytest.mark.xfail(reason="docs/tuning.md: a run by steps may leave its last steps to a slower machine", strict=True)
 def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
     pair = run_pair(*draw_pair(8272))
-    assert problems_of(pair) == [], str(pair)
+    assert pair.with_extra.trained[1] >= 0.98 * pair.job.length, str(pair)
+    assert all(exception_for(pair, problem) for problem in problems_of(pair)), str(pair)

@@ -127,6 +127,10 @@ class RunLength(ABC):
         """Return the untrained share of the run that a learner could work on."""
         return 1 - self.share(done)
 
+    def share_behind(self, done: WorkDone, global_step: int) -> float:
+        """Return what a learner whose clock shows ``global_step`` has to train before it advances the run."""
+        return 0.0
+
     def completion(self, done: WorkDone, last_step: int) -> float:
         """Return the share of the run that is complete, now that a learner has finished at global ``last_step``."""
         return self.share(done)
@@ -159,6 +163,9 @@ class Steps(RunLength):
 
     def share_of_step(self, done: WorkDone, num_tokens: float, num_examples: float) -> float:
         return 1 / self.amount
+
+    def share_behind(self, done: WorkDone, global_step: int) -> float:
+        return max(done.global_step - global_step, 0) / self.amount
 
     def completion(self, done: WorkDone, last_step: int) -> float:
         # With a quorum above 1, the global step follows a slower learner.

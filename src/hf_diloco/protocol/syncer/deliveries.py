@@ -48,7 +48,8 @@ class Deliveries:
         # The last updates of each learner queue behind one that is in transit.
         upload_seconds = self._traffic.upload_seconds
         seconds += upload_seconds(member) - min(map(upload_seconds, quicker))
-        work = self._workload.share_left(member) - self._work_within(seconds, quicker)
+        advances = [max(self._work_within(seconds, one) - self._workload.share_behind(one), 0) for one in quicker]
+        work = self._workload.share_left(member) - self._workload.length.combined(advances)
         step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
         per_second = self._workload.length.combined(map(self._workload.share_per_second, (member, *quicker)))
         return work / per_second / step_seconds
@@ -123,7 +124,7 @@ class Deliveries:
             work += max(member.steps - member.settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:
                 seconds = self._upload_seconds(member, _num_unsent(member))
-        return self._work_within(seconds, quicker) > work
+        return self._workload.length.combined(self._work_within(seconds, other) for other in quicker) > work
 
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
         """Return the others that could deliver the work of ``member`` in under ``seconds``, if they are a quorum."""
@@ -150,11 +151,9 @@ class Deliveries:
     def _upload_seconds(self, member: Member, num_updates: int) -> float:
         return self._traffic.upload_seconds(member) * member.upload_meter.num_full_transfers(num_updates)
 
-    def _work_within(self, seconds: float, members: list[Member]) -> float:
-        """Return the work that learners can train and deliver in the given time."""
-        speed = self._workload.share_per_second
-        amounts = [speed(one) * max(seconds - self._delivery_seconds(one), 0) for one in members]
-        return self._workload.length.combined(amounts)
+    def _work_within(self, seconds: float, member: Member) -> float:
+        """Return the work that a learner can train and deliver in the given time."""
+        return self._workload.share_per_second(member) * max(seconds - self._delivery_seconds(member), 0)
 
 
 def _stop(member: Member) -> Send:

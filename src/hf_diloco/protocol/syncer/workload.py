@@ -53,6 +53,10 @@ class Workload:
         """Return the untrained share of the run that a learner could work on."""
         return self.length.share_left(self.done, member.learner_id)
 
+    def share_behind(self, member: Member) -> float:
+        """Return what a learner has to train before it advances the run."""
+        return self.length.share_behind(self.recorded, member.global_step)
+
     def completion(self, member: Member) -> float:
         """Return the share of the run that is complete, now that a learner has finished."""
         return 1.0 if self.length is _ENDLESS else self.length.completion(self.done, member.global_step)
