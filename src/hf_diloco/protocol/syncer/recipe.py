@@ -11,7 +11,8 @@ from hf_diloco.protocol.pace import StepTimer
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
-from hf_diloco.protocol.syncer.members import Member, Members, combined_work
+from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.throughput import CombinedWork
 
 # Step times vary with the length of the examples, so only a larger change of a learner's speed divides the batch again.
 _SPEED_TOLERANCE = 0.2
@@ -173,8 +174,17 @@ class Recipe:
     def _relative_speeds(self) -> dict[int, float]:
         """Return each learner's share of the combined speed. One that is taking its first step counts as average."""
         training = [*self._members.working, *filter(_is_in_first_step, self._members.connected())]
-        work = combined_work(member for member in training if member.learner_id in self._learners)
-        return {who: rate / work.tokens_per_second for who, rate in work.rates.items()}
+        known = [member for member in training if member.learner_id in self._learners]
+        rates = CombinedWork.of({member.learner_id: self._examples_per_second(member) for member in known}).rates
+        total = sum(rates.values())
+        return {who: rate / total for who, rate in rates.items()}
+
+    def _examples_per_second(self, member: Member) -> float:
+        """Return a learner's speed in the unit of the batch, because its examples may be longer than the others'."""
+        if not member.steps:
+            return 0.0
+        step_examples = self.steps_per_step(member.learner_id) * self.batch_size
+        return member.throughput.examples_per_second or step_examples / member.step_seconds
 
     def _has_changed(self, speeds: dict[int, float]) -> bool:
         planned = self._planned_speeds

@@ -21,6 +21,7 @@ _MIN_SPEED = 0.25
 class _Sample(NamedTuple):
     num_steps: int
     num_tokens: int
+    num_examples: int
     seconds: float
 
     @property
@@ -36,6 +37,7 @@ class Throughput:
 
     def __init__(self) -> None:
         self.tokens_per_second: float | None = None
+        self.examples_per_second = 0.0
         self.steps_per_second = 0.0
         self._previous: Progress | None = None
         self._samples: deque[_Sample] = deque(maxlen=_NUM_SAMPLES)
@@ -56,11 +58,13 @@ class Throughput:
             seconds = report.stamp.sent_at - previous.stamp.sent_at
         if seconds <= 0 or report.tokens <= previous.tokens:
             return
-        self._samples.append(_Sample(num_steps, report.tokens - previous.tokens, seconds))
+        num_examples = report.examples - previous.examples
+        self._samples.append(_Sample(num_steps, report.tokens - previous.tokens, num_examples, seconds))
         max_seconds = _PAUSE_FACTOR * statistics.median_low(sample.step_seconds for sample in self._samples)
         usual = [sample for sample in self._samples if sample.step_seconds <= max_seconds]
         total_seconds = sum(sample.seconds for sample in usual)
         self.tokens_per_second = sum(sample.num_tokens for sample in usual) / total_seconds
+        self.examples_per_second = sum(sample.num_examples for sample in usual) / total_seconds
         self.steps_per_second = sum(sample.num_steps for sample in usual) / total_seconds
 
 
