@@ -11,6 +11,7 @@ from statistics import mean, median
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from recipes.job import Job, train_alone
+from recipes.scenario import Recipe
 from recipes.training import PEAK_RATE, Step, read_marks
 
 _EXAMPLES_TOLERANCE = 0.02
@@ -73,7 +74,8 @@ class Comparison:
         if not (self._takes_all_steps and self._recipe.max_steps):
             return self._num_expected
         batch_of_each = sum(machine.recipe.batch_size for machine in self._scenario.machines)
-        num_last_examples = math.ceil(LENGTH_TOLERANCE * self._recipe.max_steps) * self._recipe.step_size
+        num_last_steps = math.ceil(LENGTH_TOLERANCE * self._recipe.max_steps)
+        num_last_examples = num_last_steps * max(self._recipe.step_size, batch_of_each)
         return max(self._num_expected, self._recipe.max_steps * batch_of_each) + num_last_examples
 
     def _check_examples(self) -> Iterator[str]:
@@ -116,23 +118,33 @@ class Comparison:
 
     def _check_rates(self) -> Iterator[str]:
         """Check that each merged step has a rate that one machine has at about the same point of the data."""
-        alone = self._alone.steps
-        starts = [0, *accumulate(len(step.examples) for step in alone)]
-        rates = [step.scheduled_rate for step in alone]
-        rates.append(0.0 if self._recipe.schedule in ("linear", "cosine") else PEAK_RATE)
+        recipes = {self._recipe_of_schedule(step) for step in self._merged}
+        schedules = {recipe: self._rates_by_position(recipe) for recipe in sorted(recipes, key=str)}
         slack = self._tolerance + self._recipe.step_size
         for step in self._merged:
             # It takes two steps to see how such a loop advances its scheduler.
             if self._recipe.shape == "by hand" and step in step.attempt.steps[:2]:
                 continue
             first, last = self._possible_positions(step)
-            near = [rate for start, rate in zip(starts, rates, strict=True) if first - slack <= start <= last + slack]
+            schedule = schedules[self._recipe_of_schedule(step)]
+            near = [rate for start, rate in schedule if first - slack <= start <= last + slack]
             if not min(near) - 1e-12 <= step.scheduled_rate <= max(near) + 1e-12:
                 yield (
                     f"rate: {step.attempt.directory.name} has {step.scheduled_rate:.3g} at {step.ended_at:.1f} s, "
                     f"after {first} to {last} examples, where one machine has {min(near):.3g} to {max(near):.3g}"
                 )
                 return
+
+    def _recipe_of_schedule(self, step: Step) -> Recipe:
+        """Return the script whose rates a step follows. The warm-up of a loop keeps its share of that loop's epochs."""
+        return step.attempt.recipe if self._recipe.num_epochs and self._recipe.shape != "trainer" else self._recipe
+
+    def _rates_by_position(self, recipe: Recipe) -> list[tuple[int, float]]:
+        alone = self._alone if recipe == self._recipe else train_alone(recipe)
+        starts = [0, *accumulate(len(step.examples) for step in alone.steps)]
+        rates = [step.scheduled_rate for step in alone.steps]
+        rates.append(0.0 if recipe.schedule in ("linear", "cosine") else PEAK_RATE)
+        return list(zip(starts, rates, strict=True))
 
     def _possible_positions(self, step: Step) -> tuple[int, int]:
         """Return the fewest and the most examples that a learner may take to precede its step.
@@ -193,10 +205,6 @@ class Comparison:
             is_announced = self._recipe.saves_in_loop and script.has_said("The final model is in RUN_DIR/model")
             if script.attempt in self._finishers and script.attempt not in savers and not is_announced:
                 yield f"save: {script.process.name} ends without saving its model"
-            # Loops that add examples can use up their passes over a stream before their steps.
-            may_run_out = self._takes_all_steps and self._recipe.data != "table"
-            if may_run_out and script.has_said("holds this learner's local parameters"):
-                continue
             if script.attempt in savers and read_marks(script.attempt.directory / "final") != self._marks:
                 yield f"save: the model of {script.process.name} is not the final one"
         # A script that starts again without a checkpoint has more steps left than the run.

@@ -69,7 +69,9 @@ def lost_run(job: Job) -> None:
         job.path = job.path.with_name("new-run")
         job.start_syncer()
         step_size = job.recipe_that_counts().step_size
-        first, *others = sorted(job.scripts, key=lambda script: script.attempt.recipe.step_size != step_size)
+        by_batch = sorted(job.scripts, key=lambda script: script.attempt.recipe.step_size != step_size)
+        # The manual asks for a learner with a checkpoint to connect first.
+        first, *others = sorted(by_batch, key=lambda script: not script.has_said("its checkpoint is saved"))
         attempt = job.join(first.attempt.machine).attempt
         job.wait_until(lambda: attempt.steps)
         for script in others:

@@ -23,6 +23,10 @@ SEEDS = {
     "a loop that accumulates by hand returns near the end": 1039,
     "a slow loop completes its steps alone": 20,
     "two machines divide three batches with an auxiliary loss": 199,
+    "loops that add examples have few passes over a stream": 50168,
+    "a slow loop resumes in a later epoch than its data": 50062,
+    "a slow machine cannot read a long first lease": 50164,
+    "equal machines read examples of different lengths": 50192,
 }
 
 

@@ -23,7 +23,8 @@ class LoopData:
 
     If the run length is set in epochs, a pass covers this learner's share of one epoch, and ``len(dataloader)``
     describes that share. If it is set in steps, a pass keeps its length, so that the script reaches its planned steps.
-    A stream without a length ends each pass when the run has read all of it, as it does under DDP.
+    A stream without a length ends each pass when the run has read all of it, as it does under DDP. If the run
+    trains more examples than its recipe, the pass continues until the step at which the recipe would end it.
 
     Batches that are fetched at the start of a pass but not trained on are yielded again later. As a result, no data is
     lost if a script inspects a batch before training, or skips batches when it resumes from a checkpoint.
@@ -56,6 +57,7 @@ class LoopData:
         self._is_reading_ahead = False  # the loop has not trained on the last batch
         self._has_stepped = False  # since the last batch
         self._is_in_pass = False
+        self._pass_end_step: float | None = None
         self._has_checked_reads = False
 
     @property
@@ -111,16 +113,18 @@ class LoopData:
             self._epoch += 1
         self._put_back()
         self._is_probing = self._is_in_pass = True
+        self._pass_end_step = None
         self._loader.begin()
         try:
             for number in count(num_skipped + 1):
                 if (batch := self._next_batch()) is None:
                     return
                 if self._ends_with_stream and batch.epoch > self._epoch:
-                    if number > num_skipped + 1:  # another learner has read the end of the stream
+                    if number == num_skipped + 1:
+                        self._epoch = batch.epoch
+                    elif self._reaches_stream_end():  # another learner has read the end of the stream
                         self._returned.appendleft(batch)
                         return
-                    self._epoch = batch.epoch
                 is_last = self._is_last(number)
                 self._loader.end_of_dataloader = is_last  # accelerator.accumulate then completes the step
                 if self._member.is_by_epochs:
@@ -166,8 +170,19 @@ class LoopData:
         if self._member.is_by_epochs:
             return self.is_at_break
         if self._ends_with_stream:
-            return self.is_at_break and self._feed.next_epoch > self._epoch
+            return self.is_at_break and self._feed.next_epoch > self._epoch and self._reaches_stream_end()
         return number >= len(self._loader)
+
+    def _reaches_stream_end(self) -> bool:
+        """Record that the run has read the whole stream, and return whether its recipe would have done so too.
+
+        A loop that ended its passes sooner could run out of them before its last step.
+        """
+        schedule = self._member.learner.schedule
+        recipe_step = schedule.progress * schedule.recipe_steps
+        if self._pass_end_step is None:
+            self._pass_end_step = recipe_step + schedule.surplus_steps
+        return recipe_step >= self._pass_end_step
 
     def _ends_pass(self, is_last: bool, number: int) -> bool:
         if not self._member.is_by_epochs:

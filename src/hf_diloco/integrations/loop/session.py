@@ -125,7 +125,7 @@ class LoopSession:
             member.end()
             raise
         self.is_open = True
-        first_epoch = state.get("epoch", 0)
+        first_epoch = self._first_epoch(state)
         self.data = LoopData(setup.accelerator, setup.dataloader, member, first_epoch) if member.feed else None
 
     def reseed(self, dataloader: Any) -> None:
@@ -204,6 +204,15 @@ class LoopSession:
         self.is_open = False
         self._hooks.close()
         self.member.end()
+
+    def _first_epoch(self, state: dict[str, int]) -> int:
+        """Return the latest epoch at which the script may have resumed.
+
+        It may derive that from its steps. If they were divided, they can be in a later epoch than the learner's data.
+        """
+        num_epochs = self.setup.length.num_epochs if self.accumulation and self.member.is_by_epochs else None
+        counted_epoch = int((num_epochs or 0) * self.budget.num_taken / self.budget.num_steps)
+        return max(state.get("epoch", 0), counted_epoch)
 
     def _step_budget(self, state: dict[str, int]) -> StepBudget:
         learner = self.member.learner
