@@ -58,14 +58,22 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def _end_unused_helpers() -> None:
+    """End the helper of a callback that has never trained, as the exit of its script would."""
+    if helper := sys.modules.get("hf_diloco.links.host.helper"):
+        helper.end_unused()
+
+
 @pytest.fixture(autouse=True)
 def no_process_left(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test that leaves child processes running, and kill them."""
     if KINDS & {mark.name for mark in request.node.iter_markers()} <= {"fast"}:
         yield
+        _end_unused_helpers()
         return
     before = set(running_children())
     yield
+    _end_unused_helpers()
     deadline = time.monotonic() + _LINGER_SECONDS
     while (left := {who: what for who, what in running_children().items() if who not in before}) and (
         time.monotonic() < deadline

@@ -43,6 +43,8 @@ def start_machine(hosts: Hosts, index: int, entry: Entry) -> None:
 
 
 def train(entry: Entry) -> None:
+    # Its RPC helper starts while the script loads its model.
+    callback = DiLoCoCallback()
     machine = Machine(entry)
 
     class SlowedTrainer(Trainer):
@@ -64,7 +66,7 @@ def train(entry: Entry) -> None:
     )
     blocks = machine.blocks[: entry.steps * BLOCKS_PER_STEP]
     dataset = StackDataset(input_ids=blocks, labels=blocks)
-    SlowedTrainer(machine.model, args, train_dataset=dataset, callbacks=[DiLoCoCallback()]).train()
+    SlowedTrainer(machine.model, args, train_dataset=dataset, callbacks=[callback]).train()
     machine.finish()
 
 

@@ -7,6 +7,7 @@ import sys
 import psutil
 import pytest
 
+from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.links.host import helper
 from hf_diloco.links.host.loop import Loop
 from hf_diloco.links.prestart import prestart_link
@@ -63,6 +64,22 @@ def test_direct_transport_starts_no_process(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_TRANSPORT", "direct")
     prestart_link()
     assert not helper.ahead
+
+
+@pytest.mark.parametrize(
+    ("syncer", "transport", "rank", "starts"),
+    [
+        ("127.0.0.1:1", "auto", 0, True),
+        ("127.0.0.1:1", "auto", 1, False),
+        ("127.0.0.1:1", "direct", 0, False),
+        (None, "auto", 0, False),
+    ],
+)
+def test_callback_starts_the_process_only_where_it_will_be_used(monkeypatch, syncer, transport, rank, starts):
+    monkeypatch.setenv("RANK", str(rank))
+    monkeypatch.setenv("HF_DILOCO_TOKEN", "ab" * 32)
+    DiLoCoCallback(DiLoCoPlugin(syncer=syncer, learner_id=0, transport=transport))
+    assert bool(helper.ahead) == starts
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

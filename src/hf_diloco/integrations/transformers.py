@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -20,6 +21,7 @@ from hf_diloco.integrations.trainer.foreign_loop import ForeignLoop
 from hf_diloco.integrations.trainer.stack import resumed_from, trainer_above
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
+from hf_diloco.links.prestart import prestart_link
 
 logger = logging.getLogger(__name__)
 
@@ -81,6 +83,8 @@ class DiLoCoCallback(TrainerCallback):
             logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
         elif link is None:
             check_token(self._plugin)
+            if self._plugin.transport != "direct" and os.environ.get("RANK", "0") == "0":
+                prestart_link()
 
     def attach(self, trainer: Trainer) -> None:
         """Add this callback to an existing Trainer.
