@@ -21,6 +21,7 @@ SEEDS = {
     "the syncer crashes while a learner still follows its first schedule": 1138,
     "the share of a slow machine shrinks": 1103,
     "a loop that accumulates by hand returns near the end": 1039,
+    "a loop that accumulates by hand resumes two batches before the end of an epoch": 61075,
     "a slow loop completes its steps alone": 20,
     "two machines divide three batches with an auxiliary loss": 199,
     "loops that add examples have few passes over a stream": 50168,

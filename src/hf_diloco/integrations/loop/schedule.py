@@ -77,7 +77,9 @@ class LoopSchedule:
         self._member = member
         self._batches_per_step = accelerator.gradient_accumulation_steps
         self._counts = self._read_counts()
-        self._is_trusted = self._began_at_end = False
+        self._is_trusted = self._is_accumulation_known = False
+        self._is_late = member.learner.global_step > 0
+        self._previous_count = 0
 
     def trust(self) -> None:
         """Skip the detection of per-step schedulers, and synchronize all schedulers with the global step now."""
@@ -89,17 +91,29 @@ class LoopSchedule:
     def after_update(self, num_batches: int, *, is_at_end: bool = False) -> None:
         """Record an optimizer step that used ``num_batches`` batches. Call this between batches."""
         self.num_updates += 1
-        if self.num_updates <= 2:
-            self.accumulation = max(self.accumulation, num_batches // self._batches_per_step)
-        # If the end of a late learner's data has cut its first update, the second may only be the remainder.
-        if self.num_updates == 2 and self.accumulation > 1 and self._began_at_end:
-            self.accumulation = max(self.accumulation, self.implied_accumulation)
+        if not self._is_accumulation_known:
+            self._observe_accumulation(max(num_batches // self._batches_per_step, 1), is_at_end=is_at_end)
         if self.num_updates == 1:
-            self._began_at_end = is_at_end
             counts = zip(self._schedulers, self._counts, self._read_counts(), strict=True)
             self.per_step = [ScheduleFollower(one) for one, before, after in counts if after != before]
         if self.num_updates > 1 or self._is_trusted:  # `if step % n == 0` makes the first update a short one
             self.follow()
+
+    def _observe_accumulation(self, count: int, *, is_at_end: bool) -> None:
+        """Take the accumulation from the first two updates, or from two later ones that agree.
+
+        A loop that joins late or resumes may begin near the end of its pass, which cuts one update in two.
+        """
+        if self.num_updates <= 2:
+            self.accumulation = max(self.accumulation, count)
+        if not self._is_late:
+            self._is_accumulation_known = self.num_updates == 2
+        elif self.num_updates > 2 and count == self._previous_count and not is_at_end:
+            self.accumulation = count
+            self._is_accumulation_known = True
+        elif count > 1:
+            self.accumulation = max(self.accumulation, self.implied_accumulation)
+        self._previous_count = 0 if is_at_end else count
 
     def _read_counts(self) -> list[int | None]:
         return [num_steps(scheduler) for scheduler in self._schedulers]
