@@ -14,6 +14,7 @@ from hf_diloco.data.readers.orders import permute
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
 pytestmark = pytest.mark.fast
 
@@ -195,6 +196,23 @@ def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
         assert 0 < other.num_trained == 100 - other.num_unread < 50
         assert f"{other.num_unread} examples of learners [1] were left unread" in world.warnings[1]
     assert "Learner 1 has a different training set than learner 0" in world.warnings[0]
+
+
+def test_only_reader_gets_an_hour_from_the_resume_of_the_run():
+    world = make_world(size=100, num_epochs=1, speeds=(0.25,))
+    world.start(1, 0.5, dataset="other")
+    world.run(until=4)
+    world.checkpoint()
+    world.kill(0)
+    world.kill(1)
+    world.crash(6)
+    world.after(10, world.start, 0, 0.25)
+    world.run(until=100)
+    (wait,) = world.data.read(world.rounds, world.now).waits
+    assert wait == Wait(1, WaitReason.ONLY_READER, pytest.approx(10 + 3600, abs=1))
+    world.start(1, 0.5, dataset="other")
+    world.run()
+    assert [dataset.num_trained for dataset in world.data.coverage()] == [100, 100]
 
 
 @pytest.mark.parametrize(
