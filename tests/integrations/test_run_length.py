@@ -14,7 +14,7 @@ from trainers import adapter
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback
-from hf_diloco.errors import ConfigError, DiLoCoWarning
+from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError
 from hf_diloco.integrations.shared.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.protocol.schedule import Schedule
@@ -61,6 +61,19 @@ def test_finished_run_can_be_extended(run, name, has_checkpoint):
         assert trainer.recorder.rates[0] == pytest.approx(1e-3 * (num_steps - 1) / (10 * epochs))
         torch.testing.assert_close(trainer.model.state_dict(), part.syncer.model()[0], atol=0, rtol=0)
         assert latest_run(part.directory).history(part.directory.tape).finished
+
+
+def test_extension_waits_for_a_script_that_has_its_steps(run):
+    first = run()
+    first.train(learner(first, 0, table(80), max_steps=4))
+    second = run(may_extend=True, total_steps=9)
+    second.thread.start()
+    with pytest.raises(LearnerRefusedError, match="Set max_steps=9"):
+        learner(second, 0, table(80), max_steps=4).train()
+    trainer = learner(second, 0, table(80), max_steps=9)
+    trainer.train()
+    second.thread.join(DEADLINE_SECONDS)
+    assert len(batches(trainer)) == 9 - second.lines("begin")[-1]["outer_step"] > 0
 
 
 class EndsAtStep2(TrainerCallback):

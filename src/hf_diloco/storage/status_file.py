@@ -112,6 +112,7 @@ class Status(Struct, kw_only=True):
     state: str = ""  # waiting, training, no learners, finishing, finished or stopped
     seconds: Annotated[float, _help("Uptime of the syncer process in seconds.")] = 0.0
     run_seconds: Annotated[float | None, _help("Time of all launches, each until its model was written.")] = None
+    saving_seconds: Annotated[float, _help("Time spent writing the model after the last learner had left.")] = 0.0
     syncer_restarts: Annotated[int, _help("Restarts of the syncer.")] = 0
     outer_step: Annotated[int, _help("Global step of the run.")] = 0
     total_steps: Annotated[int | None, _help("Global step at which the run ends.")] = None

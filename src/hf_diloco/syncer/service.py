@@ -36,7 +36,7 @@ from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
 from hf_diloco.syncer.history.extension import is_longer, longer_spec
 from hf_diloco.syncer.history.resumption import Resumption
-from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error
+from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error, rejection_reason
 from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
@@ -114,7 +114,9 @@ class Syncer:
         self._earlier_merge_at = self._start - (previous_status.seconds_since_merge or 0.0)
         self._run_clock = RunClock(None)
         if saved is not None:
-            self._run_clock = RunClock(previous_status.run_seconds, previous_status.peak_learners)
+            self._run_clock = RunClock(
+                previous_status.run_seconds, previous_status.peak_learners, previous_status.saving_seconds
+            )
         self._tape: Tape  # set by `run`
         self._pump: EventPump  # set by `run`
         self._shards: RemoteShards | None = None  # set by `run`
@@ -276,6 +278,7 @@ class Syncer:
             num_participants=ledger.num_participants,
             coverage=self._run.data.coverage(),
         )
+        self._run_clock.begin_saving()
         self._run.close()
         self._run.state.release_optimizer()
         initial_model = self._run.initial_model
@@ -456,6 +459,9 @@ class Syncer:
         assert saved is not None
         hello = replace(hello, data=resolve_declaration(saved.facts.data, learner_id, hello).spec)
         if run_spec := longer_spec(saved, hello, self.config):
+            if reason := rejection_reason(run_spec, hello):
+                self._reject(learner_id, reason, is_final=True)
+                return
             self._resumption.extend(run_spec, self._tape)
             logger.info("[syncer] Extended the run to %s.", run_spec.length)
         else:

@@ -45,12 +45,24 @@ def test_summary_and_report_show_a_machine_that_died_halfway():
     (remedy,) = timeline.warnings
     assert remedy.startswith("30.0% of the planned training is missing.")
     assert "`hf-diloco syncer --run-dir 'my run' --extend --total-steps 117`" in remedy
+    assert remedy.endswith("(max_steps) to 117.")
     assert remedy in caveats(FINISHED, status, [1])
 
 
 def test_slow_machine_and_replacement_waste_only_their_start():
     time = machine_time(status_of(learner(90, speed=1), learner(40), learner(40)))
     assert (time.merged, time.absent, time.waiting) == pytest.approx((0.85, 0, 0.15))
+
+
+def test_machines_are_not_absent_while_the_syncer_alone_writes_the_model():
+    clock = RunClock(None)
+    clock.start(0)
+    clock.read(10, [learner(0, state="absent")])
+    clock.begin_saving()
+    clock.read(50, [learner(40, state="finished")])
+    clock.stop(100)
+    time = machine_time(status_of(learner(40), learner(20), saving_seconds=clock.saving_seconds))
+    assert (time.merged, time.absent, time.waiting) == pytest.approx((0.6, 0.2, 0.2))
 
 
 def test_time_is_unknown_without_a_measured_speed():

@@ -11,7 +11,6 @@ from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import SavedRun
-from hf_diloco.syncer.learners.admission import rejection_reason
 
 _MIN_GROWTH = 1.05  # the same epochs take slightly different numbers of steps on different shards
 
@@ -55,12 +54,10 @@ def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig) -> RunSpec 
         wanted = hello.total_steps if is_raised else wanted
     has_unread = unit is Unit.EPOCHS and any(dataset.num_unread for dataset in saved.facts.coverage)
     if wanted > amount:
-        longer = run_spec.with_length(wanted)
-    elif wanted == amount and has_unread and not saved.facts.has_stopped_early:
-        longer = replace(run_spec.with_length(amount), num_reopenings=run_spec.num_reopenings + 1)
-    else:
-        return None
-    return None if rejection_reason(longer, hello) else longer
+        return run_spec.with_length(wanted)
+    if wanted == amount and has_unread and not saved.facts.has_stopped_early:
+        return replace(run_spec.with_length(amount), num_reopenings=run_spec.num_reopenings + 1)
+    return None
 
 
 def with_length_of(run_spec: RunSpec, later: RunSpec) -> RunSpec:

@@ -57,6 +57,7 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status.address = process.links.address
     status.seconds = round(process.uptime_seconds, 1)
     status.run_seconds = process.run_clock.read(now, status.learners)
+    status.saving_seconds = round(process.run_clock.saving_seconds, 3)
     status.peak_learners = max(process.run_clock.peak_learners, len(status.last_participants))
     status.syncer_restarts = process.resumption.num_restarts
     status.sync_every = config.sync_every

@@ -12,7 +12,7 @@ class MachineTime(NamedTuple):
     """Shares of the time of ``num_machines`` machines over the whole run, which add up to 1.
 
     A replacement takes the place of the machine that it follows, so ``num_machines`` is the largest number of learners
-    that were connected at once.
+    that were connected at once. They are no longer needed while the syncer alone writes the model.
 
     Attributes:
         merged: Training whose steps are in the global model. This is the run's goodput.
@@ -54,7 +54,7 @@ def machine_time(status: Status) -> MachineTime | None:
 
     num_machines = status.peak_learners or len(status.learners)
     accounted = merged + pending + lost + waiting
-    absent = max(num_machines * status.run_seconds - accounted, 0.0)
+    absent = max(num_machines * (status.run_seconds - status.saving_seconds) - accounted, 0.0)
     total = accounted + absent
     return MachineTime(num_machines, merged / total, pending / total, lost / total, absent / total, waiting / total)
 

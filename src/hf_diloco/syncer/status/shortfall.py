@@ -22,19 +22,26 @@ def shortfall_lines(status: Status, run_dir: Path) -> list[str]:
         return []
     # Only a longer run can be extended. One that counts merged work then trains everything that is missing.
     if status.total_tokens:
-        option = f"--total-tokens {status.total_tokens + 1}"
-    elif status.recipe_steps:
-        option = f"--total-steps {status.recipe_steps + 1}"
-    elif status.total_steps:
-        num_missing_steps = math.ceil(round((1 - share) * status.total_steps, 6))
-        option = f"--total-steps {max(status.outer_step + num_missing_steps, status.total_steps + 1)}"
+        option, script_change = f"--total-tokens {status.total_tokens + 1}", ""
+    elif num_steps := _steps_that_make_up(status, share):
+        option = f"--total-steps {num_steps}"
+        script_change = f" First raise the script's own number of steps (max_steps) to {num_steps}."
     else:
         return []
     return [
         f"{1 - share:.1%} of the planned training is missing. To make up for it, start all learners again after "
         f"`hf-diloco syncer --run-dir {shlex.quote(str(run_dir))} --extend {option}` with your other options, or "
-        f"repeat `hf-diloco launch` with `--resume {option}`."
+        f"repeat `hf-diloco launch` with `--resume {option}`.{script_change}"
     ]
+
+
+def _steps_that_make_up(status: Status, merged_share: float) -> int | None:
+    if status.recipe_steps:
+        return status.recipe_steps + 1
+    if not status.total_steps:
+        return None
+    num_missing_steps = math.ceil(round((1 - merged_share) * status.total_steps, 6))
+    return max(status.outer_step + num_missing_steps, status.total_steps + 1)
 
 
 def left_out_remedy(status: Status, run_dir: Path) -> str:
