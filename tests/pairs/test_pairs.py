@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from hf_diloco.protocol.wait_reason import WaitReason
-from pairs.checks import problems_of, run_pair
+from pairs.checks import excess_seconds, problems_of, run_pair
 from pairs.exceptions import are_too_many, exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair
 from pairs.runs import Waited, run_job
@@ -108,3 +108,10 @@ def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
     pair = run_pair(*draw_pair(8272))
     assert pair.with_extra.trained[1] >= 0.98 * pair.job.length, str(pair)
     assert all(exception_for(pair, problem) for problem in problems_of(pair)), str(pair)
+
+
+@pytest.mark.long
+def test_slowest_link_expects_the_next_one_to_stand_by_too():
+    pair = run_pair(*draw_pair(9112))
+    # One fragment takes a fifth of this run, so the extra machine's gain of 2.5 % is lost in the timing of the uploads.
+    assert excess_seconds(pair) <= 0, str(pair)

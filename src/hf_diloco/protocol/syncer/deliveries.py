@@ -47,8 +47,8 @@ class Deliveries:
             return math.inf
         # The last updates of each learner queue behind one that is in transit.
         upload_seconds = self._traffic.upload_seconds
-        seconds += upload_seconds(member) - min(map(upload_seconds, quicker))
-        advances = [max(self._work_within(seconds, one) - self._workload.share_behind(one), 0) for one in quicker]
+        seconds += upload_seconds(member)
+        advances = [self._advance_within(seconds - upload_seconds(other), other) for other in quicker]
         work = self._workload.share_left(member) - self._workload.length.combined(advances)
         step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
         per_second = self._workload.length.combined(map(self._workload.share_per_second, (member, *quicker)))
@@ -150,6 +150,10 @@ class Deliveries:
 
     def _upload_seconds(self, member: Member, num_updates: int) -> float:
         return self._traffic.upload_seconds(member) * member.upload_meter.num_full_transfers(num_updates)
+
+    def _advance_within(self, seconds: float, member: Member) -> float:
+        """Return how far a learner can advance the run in the given time."""
+        return max(self._work_within(seconds, member) - self._workload.share_behind(member), 0)
 
     def _work_within(self, seconds: float, member: Member) -> float:
         """Return the work that a learner can train and deliver in the given time."""
