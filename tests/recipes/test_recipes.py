@@ -20,6 +20,7 @@ SEEDS = {
     "the syncer crashes before its first checkpoint": 2183,
     "the syncer crashes while a learner still follows its first schedule": 1138,
     "the share of a slow machine shrinks": 1103,
+    "a learner returns from a stop before the other": 70139,
     "a loop that accumulates by hand returns near the end": 1039,
     "a loop that accumulates by hand resumes two batches before the end of an epoch": 61075,
     "a slow loop completes its steps alone": 20,

@@ -22,6 +22,7 @@ class _Learner:
     adaptation: Schedule  # turns the settings of its script into those of the run
     held: Schedule
     held_at_step: int
+    has_reconnected: bool
     is_in_flight: bool = False
 
 
@@ -42,7 +43,7 @@ class Schedules:
         """Register a connection, and return the schedule to send before the learner's next step, if it needs one."""
         held, at_step = hello.schedule or (Schedule(decay_factor=self._config.weight_decay_factor), 0)
         adaptation = adaptation._replace(steps_set_back=held.steps_set_back)
-        learner = self._learners[learner_id] = _Learner(adaptation, held, at_step)
+        learner = self._learners[learner_id] = _Learner(adaptation, held, at_step, hello.schedule is not None)
         # Only its next report tells which of its steps the progress refers to. A learner that extrapolates correctly
         # still holds the schedule of its step 0, however many it has taken since.
         may_have_trained = at_step or (hello.schedule is not None and hello.global_step)
@@ -68,7 +69,9 @@ class Schedules:
 
     def acknowledge(self, learner_id: int, message: ScheduleApplied) -> None:
         """Record the schedule that a learner now follows."""
-        self._learners[learner_id] = _Learner(self._learners[learner_id].adaptation, message.schedule, message.at_step)
+        learner = self._learners[learner_id]
+        learner.held, learner.held_at_step = message.schedule, message.at_step
+        learner.is_in_flight = False
 
     def review(self, learner_id: int, run: Schedule, now: float, *, is_waiting: bool = False) -> SetSchedule | None:
         """Return a new schedule for a learner that has reported, if its own is outdated or it waits for one."""
@@ -77,10 +80,12 @@ class Schedules:
             return None
         held = learner.held.after(member.steps - learner.held_at_step)
         # The progress may lack the steps of learners that are reconnecting. Their speed is missing too until they
-        # report, but that of an absent learner must not count, because it may have stopped.
-        if run.progress < held.progress and self._members.awaits_reports:
+        # report, but that of an absent learner must not count, because it may have stopped. A new process has only
+        # been given a guess of that speed.
+        awaits_reports = self._members.awaits_reports
+        if run.progress < held.progress and awaits_reports and learner.has_reconnected:
             run, is_waiting = held, False
-        elif run.progress < held.progress and self._may_train_offline():
+        elif run.progress < held.progress and (awaits_reports or self._may_train_offline()):
             run, is_waiting = run._replace(progress=held.progress), False
         wanted = self._wanted(learner_id, run)
         if held.stands_by and wanted.stands_by:
