@@ -132,6 +132,15 @@ def test_only_reader_that_hangs_gets_an_hour_too(monkeypatch, hung_seconds, is_c
     assert all(dataset.num_unread == 0 for dataset in run.syncer.data.coverage()) == is_complete
 
 
+def test_learner_is_not_set_aside_for_one_whose_link_is_still_being_measured():
+    size = {"num_examples": 4000}
+    run = start(machine(**size), machine(1800, batch_size=4, **size), machine(3400, batch_size=4, **size))
+    run.run(60)
+    _, slow, slower = (run.syncer.rounds.members[who] for who in range(3))
+    assert (slow.upload_meter.is_probing, slower.upload_meter.is_probing) == (False, True)
+    assert slow.standing is Standing.COUNTS
+
+
 def test_survivor_keeps_the_small_format():
     run = start(machine(260, num_examples=160), machine(260, num_examples=160, incident=Incident("quit", 40)))
     run.run(2000)

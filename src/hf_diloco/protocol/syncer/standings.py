@@ -125,7 +125,8 @@ class Standings:
     def _substitutes(self, member: Member, now: float) -> list[Member]:
         """Return the learners that would do the work of ``member``, if only after a pause."""
         others = [one for one in self._members.expected(now) if one is not member and one.takes_work]
-        others = [one for one in others if not self._has_slow_link(one)]
+        # A link that is still being measured may turn out to be even slower.
+        others = [one for one in others if not self._has_slow_link(one) and not one.upload_meter.is_probing]
         if len(others) < self._config.min_quorum:
             return []
         return [other for other in others if self._workload.shares_data(member, other)]
