@@ -1,6 +1,7 @@
 """Tests that the quality benchmark is fair and that docs/quality.md matches its recorded results."""
 
 import importlib
+import json
 import math
 import re
 from dataclasses import replace
@@ -57,13 +58,12 @@ def test_plot_matches_the_recorded_results(quality):
     assert quality.PLOT.read_text("utf-8") == quality.plot(quality.Results(quality.RESULTS))
 
 
-def test_changes_of_loss_in_the_readme_are_in_the_tables():
-    signs = {"above": "+", "higher": "+", "below": "-", "lower": "-"}
-    claims = re.findall(rf"([\d.]+)\s%\s+({'|'.join(signs)})", read("README.md"))
-    tables = read("docs/quality.md") + read("docs/benchmarks.md")
-    assert claims
-    for number, direction in claims:
-        assert f"| {signs[direction]}{number} % |" in tables
+def test_pages_show_the_stored_result_of_the_whole_job():
+    result = json.loads(read("benchmarks/network/whole_job_results.json"))
+    row = "steps of {step_seconds:g} s and uploads of {upload_seconds:.1f} s | 2 | {speedup:.1f} | {percent:.0f} % |"
+    assert row.format(**result, percent=100 * result["share"]) in read("README.md")
+    text = "is {speedup:.2f}.** The held-out loss falls from {base_loss:.3f} to {loss:.3f}, against {loss_alone:.3f}"
+    assert text.format(**result) in read("docs/benchmarks.md")
 
 
 @pytest.mark.parametrize("data_parallel", [False, True])

@@ -1,6 +1,7 @@
 """Tests that the race tunes and compares its systems fairly."""
 
 import importlib
+import re
 
 import pytest
 from benchmark_runs import BENCHMARKS
@@ -72,7 +73,7 @@ def test_result_of_other_code_is_measured_again_and_replaced(race, monkeypatch, 
     assert [result.loss for result in race.read_results(path)] == [2.0]
 
 
-def test_manual_shows_every_timed_result_and_none_was_disturbed(race):
+def test_pages_show_every_timed_result_and_none_was_disturbed(race):
     stored = race.read_results(race.RESULTS)
 
     def measure(entry):
@@ -83,3 +84,10 @@ def test_manual_shows_every_timed_result_and_none_was_disturbed(race):
     assert len(results) == sum(result.entry.links is not None for result in stored)
     for result in results:
         assert result.overslept_seconds < 0.01 * result.entry.machine_seconds(result.seconds)
+
+    efficiencies = {(one.entry.links, one.entry.system): race.efficiency(one, measure) for one in results}
+    headline = [(race.SLOW, system) for system in (race.OURS, "DDP", "torchft, DiLoCo")]
+    headline += [(race.FAST, system) for system in (race.OURS, "DDP", "torchft, every step")]
+    paragraphs = (BENCHMARKS.parent / "README.md").read_text("utf-8").split("\n\n")
+    (claim,) = [paragraph for paragraph in paragraphs if "five crashes" in paragraph]
+    assert re.findall(r"(\d+) %", claim) == [f"{100 * efficiencies[key]:.0f}" for key in headline]

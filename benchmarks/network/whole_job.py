@@ -55,12 +55,12 @@ SMALL_JOB = {
 }
 MAIN_JOB = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "steps": 40,
-    "step_seconds": 16.0,
+    "steps": 80,
+    "step_seconds": 3.6,
     "learning_rate": 2e-4,
     "example_tokens": 24,
     "batch_size": 2,
-    "accumulation": 8,
+    "accumulation": 2,
     "lora_rank": 32,
     "upload_mbit": 20.0,
 }
