@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.discard_reason import DiscardReason
+from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, relative_size
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, RETURN_SECONDS
 from hf_diloco.protocol.wait_reason import WaitReason
@@ -37,6 +38,8 @@ def exception_for(pair: Pair, problem: str) -> str | None:
         return "the readers of a dataset were away for too long"
     if kind == "left out" and _was_apart(pair):
         return "a site was too far apart to be averaged"
+    if kind == "left out" and _outlasted_the_wait(pair):
+        return "an evaluation outlasted the end's wait"
     if kind == "less work" and missing_work(pair) <= _examples_omitted_by_steps(pair):
         return "a run by steps counts steps, not work"
     if kind == "later":
@@ -98,6 +101,16 @@ def _was_apart(pair: Pair) -> bool:
     return pair.job.unit != "epochs" and all(
         missing_own_work(outcome, who) <= _num_discarded(outcome, who, DiscardReason.APART) for who in readers
     )
+
+
+def _outlasted_the_wait(pair: Pair) -> bool:
+    """Return whether the run gave up on a pause of the extra machine, and all lost work is a negligible share."""
+    job, extra, _, outcome = pair
+    if job.unit == "epochs" or extra.incident is None or extra.incident.kind != "pause":
+        return False
+    returns_at = extra.incident.at_seconds + extra.incident.away_seconds
+    has_given_up = any(wait.ended_at < returns_at for wait in _waits(outcome, len(job.machines), [WaitReason.PAUSE]))
+    return has_given_up and sum(outcome.trained) - sum(outcome.merged) <= NEGLIGIBLE_SHARE * sum(outcome.trained)
 
 
 def _examples_omitted_by_steps(pair: Pair) -> float:

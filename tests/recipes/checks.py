@@ -10,7 +10,7 @@ from itertools import accumulate
 from statistics import mean, median
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
-from recipes.job import Job, train_alone
+from recipes.job import Job, Script, train_alone
 from recipes.scenario import Recipe
 from recipes.training import PEAK_RATE, Step, read_marks
 
@@ -80,7 +80,10 @@ class Comparison:
 
     def _check_examples(self) -> Iterator[str]:
         if count(self._partly_merged) < self._num_expected - self._tolerance:
-            yield f"too few examples: the model has {self}"
+            remaining = [script for script in self._job.scripts if script.attempt in self._finishers]
+            is_announced = self._job.syncers[-1].has_said("of the planned training is missing")
+            if not (is_announced and _have_too_few_steps(self._job, remaining)):
+                yield f"too few examples: the model has {self}"
         elif count(self._merged) > self._max_examples + self._tolerance:
             yield f"too many examples: the model has {self}"
         elif self._scenario.event != "lost_run":
@@ -154,7 +157,10 @@ class Comparison:
         """
         recent = [own for own in step.attempt.steps if own.ended_at < step.ended_at][-_NUM_RECENT_STEPS:] or [step]
         informed_at = recent[-1].began_at
-        merged = [other for other in self._merged if other.ended_at <= informed_at]
+        # A report that it sent before the syncer restarted got no answer.
+        was_unanswered = informed_at < self._job.syncers[-1].started_at < step.began_at
+        answered_at = recent[-2:][0].began_at if was_unanswered else informed_at
+        merged = [other for other in self._merged if other.ended_at <= answered_at]
         first = min(count(merged), self._num_expected)
         if self._takes_all_steps and merged:
             num_steps = max(Counter(other.attempt.machine for other in merged).values())
@@ -236,20 +242,20 @@ def check_exits(job: Job) -> Iterator[str]:
         is_too_late = script.started_at > syncer.exited_at
         if script.exit_code not in (None, int(runs_out_of_memory or is_too_late)):
             yield f"exit code: {script.exit_code} from {script.process.name}, after {script.process.output[-1:]}"
-    if job.running and not _has_too_few_steps(job):
+    waiting = [script for script in job.scripts if script.process.is_alive]
+    if job.running and not _have_too_few_steps(job, waiting):
         names = ", ".join(program.process.name for program in job.running)
         yield f"end: nothing trains after {count(job.steps)} examples, but these still wait: {names}"
     elif not job.running and not job.directory.model.exists():
         yield "end: the syncer has saved no model"
 
 
-def _has_too_few_steps(job: Job) -> bool:
+def _have_too_few_steps(job: Job, remaining: list[Script]) -> bool:
     """Return whether only loops with a smaller batch than the recipe's remain, and they have said what is missing."""
-    waiting = [script for script in job.scripts if script.process.is_alive]
-    if not (waiting and job.steps):
+    if not (remaining and job.steps):
         return False
-    are_smaller = all(script.attempt.recipe.step_size < job.recipe_that_counts().step_size for script in waiting)
-    return are_smaller and all(script.has_warned("ran out of") for script in waiting)
+    are_smaller = all(script.attempt.recipe.step_size < job.recipe_that_counts().step_size for script in remaining)
+    return are_smaller and all(script.has_warned("ran out of") for script in remaining)
 
 
 def _examples(steps: Iterable[Step]) -> Counter[int]:
