@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import torch
 
+from hf_diloco.protocol.syncer.members import RETURN_SECONDS
 from simulation import endings, seams
 from simulation.cause_checks import check_causes
 from simulation.checks import check_run
@@ -76,8 +77,7 @@ def _operate(world: World, seed: int | str) -> None:
 def _operate_with_faults(world: World) -> None:
     world.main.start()
     _inject_faults(world)
-    patience = _PATIENCE_STEPS + _PATIENCE_SECONDS / world.scenario.step_seconds
-    if world.wait_until(lambda: all(run.syncer.is_done for run in world.runs), patience):
+    if _wait_for_end(world):
         for run in world.runs:
             check_run(world, run)
             if run.directory.model.exists():
@@ -89,6 +89,20 @@ def _operate_with_faults(world: World) -> None:
     else:
         status = next(run for run in world.runs if not run.syncer.is_done).status()
         scheduler.fail(f"end: the run is still {status.state!r} at step {status.outer_step}\n{status}")
+
+
+def _wait_for_end(world: World) -> bool:
+    """Return whether all runs end. One that was extended gives an hour to a site that the user has not restarted."""
+
+    def have_ended() -> bool:
+        return all(run.syncer.is_done for run in world.runs)
+
+    run, step_seconds = world.main, world.scenario.step_seconds
+    if world.wait_until(have_ended, _PATIENCE_STEPS + _PATIENCE_SECONDS / step_seconds):
+        return True
+    departed = {script.learner_id for script in run.learners.values() if script.leaves}
+    awaits_site = any(wait.reason == "only_reader" and wait.learner_id in departed for wait in run.status().waits)
+    return "extend" in run.faults and awaits_site and world.wait_until(have_ended, RETURN_SECONDS / step_seconds)
 
 
 def _inject_faults(world: World) -> None:
