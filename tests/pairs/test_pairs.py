@@ -115,3 +115,11 @@ def test_slowest_link_expects_the_next_one_to_stand_by_too():
     pair = run_pair(*draw_pair(9112))
     # One fragment takes a fifth of this run, so the extra machine's gain of 2.5 % is lost in the timing of the uploads.
     assert excess_seconds(pair) <= 0, str(pair)
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.xfail(reason="docs/tuning.md: work that ends too far apart to be averaged is repeated", strict=True)
+def test_slow_machine_beside_the_syncer_does_not_drive_two_distant_ones_apart():
+    pair = run_pair(*draw_pair(11283))
+    assert problems_of(pair) == [], str(pair)
