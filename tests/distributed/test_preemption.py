@@ -178,9 +178,10 @@ def test_sigterm_before_start_exits_without_checkpoint(start_run: Any) -> None:
 @pytest.mark.long
 def test_sigterm_interrupts_wait_for_final_merge(start_run: Any) -> None:
     """Send SIGTERM to a learner that has finished training and is waiting for a much slower learner."""
-    run = start_run(expected_learners=2, total_steps=200, **SETTINGS)
+    run = start_run(expected_learners=2, total_steps=200, finish_wait_seconds=600, **SETTINGS)
     learner = Preempted(run, max_steps=200, step_seconds=0.01)
-    other = Preempted(run, learner_id=1, max_steps=200, step_seconds=1.5)
+    # The run would end with this learner's next step, so that step must outlast the test.
+    other = Preempted(run, learner_id=1, max_steps=200, step_seconds=600)
 
     def waits() -> bool:
         assert learner.process.running(), learner.process.tail()
