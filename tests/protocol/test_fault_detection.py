@@ -18,6 +18,7 @@ class Rounds:
     def __init__(self, num_learners, warm_up=40):
         self.detector = FaultDetector(NUM_FRAGMENTS, NUM_FRAGMENTS)
         self.merged_at = {who: [0] * NUM_FRAGMENTS for who in range(num_learners)}
+        self.started_at = dict.fromkeys(self.merged_at, 0)
         self.step = 0
         self.actions, self.undecided, self.merged = [], [], []
         self.obeys = True
@@ -29,9 +30,10 @@ class Rounds:
             index, round_id = step % NUM_FRAGMENTS, RoundId(1, step)
             for who, merged_at in sorted(self.merged_at.items(), reverse=True):
                 steps = step - merged_at[index]
+                start = self.started_at[who]
                 update = Update(
-                    round=round_id, fragment_index=index, update_id=f"{who}/{step}", steps=steps, tokens=steps,
-                    anchor=Version(1, 0), wire_format="fp32", held_seconds=0.0, at_step=step,
+                    round=round_id, fragment_index=index, update_id=f"{who}-{start}/{step}", steps=steps, tokens=steps,
+                    anchor=Version(1, merged_at[index]), wire_format="fp32", held_seconds=0.0, at_step=step - start,
                 )  # fmt: skip
                 norm = scale(who, step) * steps**0.75
                 verdict = self.detector.classify(who, update, norm, loss=loss(who, step), problem=problem(who))
@@ -45,6 +47,11 @@ class Rounds:
                 elif verdict.resets and self.obeys:
                     merged_at[:] = [step] * NUM_FRAGMENTS
             self.undecided += filter(None, [self.detector.close(round_id)])
+        return self
+
+    def restart(self, who):
+        self.started_at[who] = self.step
+        self.merged_at[who] = [self.step] * NUM_FRAGMENTS
         return self
 
     @property
@@ -78,6 +85,26 @@ def test_persistent_outlier_is_reset_twice_and_then_excluded(num_learners, facto
 
 def test_learner_that_is_faulty_from_the_start_is_excluded():
     assert Rounds(4, warm_up=0).run(40, faulty(10)).measures == EXCLUDED
+
+
+@pytest.mark.parametrize("num_learners", [2, 4])
+def test_larger_steps_of_a_new_optimizer_are_merged_until_the_others_have_forgotten_the_start(num_learners):
+    rounds = Rounds(num_learners).restart(1).run(995, faulty(9))
+    assert not rounds.actions
+    assert not rounds.undecided
+    assert rounds.run(20).run(40, faulty(6)).measures == EXCLUDED
+
+
+@pytest.mark.parametrize(("start", "factor", "measures"), [(20, 6, EXCLUDED), (21, 6, []), (21, 14, EXCLUDED)])
+def test_limits_of_the_allowance_for_a_new_optimizer(start, factor, measures):
+    assert Rounds(4, warm_up=start).restart(1).run(60, faulty(factor)).measures == measures
+
+
+def test_restarted_syncer_recognizes_a_process_that_started_mid_run():
+    rounds = Rounds(4).restart(1).run(40)
+    rounds.detector = FaultDetector(NUM_FRAGMENTS, NUM_FRAGMENTS)
+    assert not rounds.run(40, faulty(6)).actions
+    assert (2, "exclude") in rounds.run(40, faulty(6, learner_id=2)).measures
 
 
 @pytest.mark.parametrize("num_learners", [1, 2, 4])

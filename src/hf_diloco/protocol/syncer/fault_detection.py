@@ -8,6 +8,9 @@ The response escalates. A rejection loses nothing, because the learner's next up
 discards the learner's unmerged steps, whose data is trained again. A learner is excluded if resets do not help.
 
 Steps that are less than about 4 times too large go unnoticed, and so does a fault in half of the learners.
+
+A process that starts mid-run is allowed more at first. Adam's memory of the large gradients at the start of a run
+shortens the other learners' steps. An optimizer without that memory can take steps that are several times as large.
 """
 
 from __future__ import annotations
@@ -24,6 +27,8 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import RoundId, Update, UpdateRefused
 
 _OUTLIER_RATIO = 3.0  # to the norm of the other learners' updates
+_OUTLIER_RATIO_MID_RUN = 10.0  # for a process that started mid-run
+_ADAM_MEMORY_STEPS = 1000  # 1 / (1 - beta2) with Trainer's default, after which the usual ratio applies to it
 _PEAK_RATIO = 10.0  # to the largest norm that was usual at any time
 _PEAK_RATIO_ALONE = 100.0  # without a second opinion, only corruption is acted on
 _SUSPECT_STRIKES = 2  # outliers, less the normal updates since then
@@ -241,6 +246,7 @@ class _Record:
     """The evidence against one learner process."""
 
     incarnation: str
+    started_mid_run: bool
     losses: _Losses = field(default_factory=_Losses)
     seen_in: int = 0  # the number of closed rounds at its last update
     num_strikes: int = 0
@@ -265,7 +271,16 @@ class _Sample(NamedTuple):
 
     @property
     def first_step(self) -> int:
-        return max(self.update.at_step - self.update.steps, 0)
+        return _first_step(self.update)
+
+    @property
+    def outlier_ratio(self) -> float:
+        has_new_optimizer = self.record.started_mid_run and self.first_step < _ADAM_MEMORY_STEPS
+        return _OUTLIER_RATIO_MID_RUN if has_new_optimizer else _OUTLIER_RATIO
+
+
+def _first_step(update: Update) -> int:
+    return max(update.at_step - update.steps, 0)
 
 
 class FaultDetector:
@@ -318,7 +333,9 @@ class FaultDetector:
         incarnation = update.update_id.partition("/")[0]
         record = self._records.get(learner_id)
         if record is None or record.incarnation != incarnation:
-            record = self._records[learner_id] = _Record(incarnation)
+            num_missed_steps = update.anchor.outer_step - _first_step(update)
+            record = _Record(incarnation, started_mid_run=num_missed_steps > _WARM_UP_STEPS)
+            self._records[learner_id] = record
         record.seen_in = self._num_rounds
         sample = _Sample(learner_id, record, update, norm)
         if record.reset_at is not None and sample.first_step < record.reset_at:
@@ -387,7 +404,7 @@ class FaultDetector:
     def _compare_pair(self, index: int, pair: list[_Sample]) -> tuple[list[_Sample], tuple[int, int] | None]:
         """Break a tie with the history and the losses. Return the trusted updates, and the learners if undecided."""
         low, high = sorted(pair, key=lambda one: one.size.per_root)
-        if high.size.ratio(low.size) <= _OUTLIER_RATIO:
+        if high.size.ratio(low.size) <= high.outlier_ratio:
             return pair, None
         before = self._levels.get(index)
         has_grown = before and before.ratio(low.size) <= _OUTLIER_RATIO < high.size.ratio(before)
@@ -419,7 +436,7 @@ class FaultDetector:
             ratio = sample.size.ratio(*standards) if sample.update.steps <= max_steps else 0.0
             if reason := self._above_peak(sample):
                 record.num_strikes, record.reason = _RESET_STRIKES, reason
-            elif ratio > _OUTLIER_RATIO:
+            elif ratio > sample.outlier_ratio:
                 # Early in a run every fragment is merged at each step, and one step is only one piece of evidence.
                 if sample.update.at_step != record.struck_at or record.num_strikes >= _SUSPECT_STRIKES:
                     record.num_strikes += 1
