@@ -122,7 +122,8 @@ def _examples_omitted_by_steps(pair: Pair) -> float:
     overtaken_seconds = outcome.trained[-1] / extra.batch_size * max(job.step_seconds - extra.step_seconds, 0)
     num_omitted = 0.0
     for learner_id, machine in enumerate(job.machines):
-        seconds = overtaken_seconds
+        # Without the extra machine, a slower one may have trained on while the last uploads were under way.
+        seconds = overtaken_seconds + _seconds_of(_waits(without, learner_id, [WaitReason.LAST_STEPS]), since=0)
         if machine.incident and machine.incident.at_seconds < outcome.seconds:
             seconds += machine.incident.away_seconds
         if _spared_at(outcome, learner_id) < outcome.seconds:

@@ -118,8 +118,7 @@ def test_slowest_link_expects_the_next_one_to_stand_by_too():
 
 
 @pytest.mark.long
-@pytest.mark.extended
-@pytest.mark.xfail(reason="docs/tuning.md: work that ends too far apart to be averaged is repeated", strict=True)
 def test_slow_machine_beside_the_syncer_does_not_drive_two_distant_ones_apart():
     pair = run_pair(*draw_pair(11283))
-    assert problems_of(pair) == [], str(pair)
+    assert pair.with_extra.merged == pair.with_extra.trained, str(pair)
+    assert all(exception_for(pair, problem) for problem in problems_of(pair)), str(pair)

@@ -353,7 +353,7 @@ class OpenRounds:
             return self._requests.probe(member, outer_step)
         if self._traffic.is_awaited(member) or member.upload_meter.is_probing or not self._traffic.is_free(member, now):
             return []
-        if not can_copy(member):
+        if not can_copy(member) or self._traffic.has_provisional_plan(member):
             return []
         num_in_rounds = sum(member.learner_id in round.updates for queue in self._queues.values() for round in queue)
         if not self._flow.may_ask(member, len(member.requests) + num_in_rounds):

@@ -20,7 +20,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     plan_links,
     relative_size,
 )
-from hf_diloco.protocol.syncer.member_states import FINISHED, Connection, Standing
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Standing
 from hf_diloco.protocol.syncer.members import Member, Members, combined_work
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -142,6 +142,11 @@ class Traffic:
     def upload_plan(self, member: Member) -> UploadPlan:
         """Return the choices for a learner."""
         return self.plan.uploads.get(member.learner_id) or UploadPlan(self._config.wire_format, self.plan.interval)
+
+    def has_provisional_plan(self, member: Member) -> bool:
+        """Return whether a learner's next report will either set it aside for its link, or fit the plan to it."""
+        is_training = member.activity is Activity.ACTIVE and not member.to_merge
+        return is_training and member.learner_id in self.slow_links and member.throughput.is_settled
 
     def upload_seconds(self, member: Member) -> float:
         """Return how long a learner's next update will occupy its link."""
