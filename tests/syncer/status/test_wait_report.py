@@ -22,10 +22,10 @@ pytestmark = pytest.mark.fast
 class LostSite(JobRun):
     """A run whose learner 1 has its own data and is lost after 5 s. Learner 0 is done after about 20 s."""
 
-    def __init__(self, kind):
+    def __init__(self, kind, away_seconds=math.inf):
         self.told, self.wait_events = [], []
         fields = {"step_seconds": 1.0, "num_examples": 20, "upload_seconds": 0.0, "download_seconds": 0.0}
-        machines = Machine(**fields), Machine(**fields, dataset="own", incident=Incident(kind, 5, math.inf))
+        machines = Machine(**fields), Machine(**fields, dataset="own", incident=Incident(kind, 5, away_seconds))
         super().__init__(Job(unit="epochs", length=1, machines=machines, num_fragments=2))
 
     def send(self, learner_ids, message, payload=None):
@@ -40,9 +40,19 @@ class LostSite(JobRun):
 
     def status_at(self, seconds):
         self.run(seconds)
-        status = Status(state="training", ends_in_seconds=66)
+        status = Status(state="training", progress=self.syncer.progress.share(self.now))
         self.syncer.wait_report.describe(status, self.now)
         return status
+
+
+def test_time_left_follows_the_speed_since_a_site_has_returned():
+    run = LostSite("crash", away_seconds=95)
+    estimates = [run.status_at(seconds).ends_in_seconds for seconds in range(1, 109)]
+    asked_at = run.now
+    run.run()
+    assert estimates[15] is not None
+    assert set(estimates[40:95]) == {None}
+    assert estimates[-1] == pytest.approx(run.saved_at - asked_at, rel=0.5)
 
 
 @pytest.mark.parametrize("kind", ["crash", "preemption"])

@@ -132,9 +132,6 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     if config.recipe_learners is None and all(member.steps for member in run.rounds.members.connected()):
         status.batch_tokens = [round(one.tokens / one.steps) for one in run.rounds.members.working if one.tokens]
     status.total_steps = run.run_spec.last_step
-    progress_per_second = run.ledger.rate("progress", status.progress, now)
-    if progress_per_second is not None and progress_per_second > 0:
-        status.ends_in_seconds = (1 - status.progress) / progress_per_second
     status.tokens_planned = run.ledger.tokens_planned(run.run_spec)
     status.tokens_undone = run.ancestry.tokens_undone
     status.num_fragments = config.num_fragments

@@ -13,6 +13,7 @@ from hf_diloco.protocol.wait_reason import Wait, WaitReason, describe
 from hf_diloco.storage import events
 from hf_diloco.storage.status_file import Status, WaitStatus
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.status.accounting import Rate
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ class WaitReport:
         self._waits: dict[_Key, Wait] = {}
         self._began_at: dict[_Key, float] = {}
         self._recorded: set[_Key] = set()
+        self._progress_rate = Rate()
         # By reason, when each learner was told. None stands for the syncer's log.
         self._told_at: dict[WaitReason, dict[int | None, float]] = {}
 
@@ -93,7 +95,7 @@ class WaitReport:
                 self._links.send([learner_id], ms.Waiting(text=describe(waits, now)))
 
     def describe(self, status: Status, now: float) -> None:
-        """Add the waits to a status."""
+        """Add the waits and the time left to a status that has its progress."""
         status.waits = [
             WaitStatus(
                 learner_id=wait.learner_id,
@@ -104,9 +106,14 @@ class WaitReport:
             for key, wait in self._waits.items()
         ]
         status.wait_notes = [describe(group, now) for group in self._long_waits(now).values()]
-        # The recent speed says nothing about when an absent learner returns.
+        status.ends_in_seconds = self._seconds_left(status.progress or 0.0, now)
+
+    def _seconds_left(self, progress: float, now: float) -> float | None:
+        # The recent speed says nothing about when an absent learner returns, and the wait nothing about its speed.
         if any(wait.reason in (WaitReason.ONLY_READER, WaitReason.RESTART) for wait in self._waits.values()):
-            status.ends_in_seconds = None
+            self._progress_rate = Rate()
+        per_second = self._progress_rate.of(progress, now)
+        return (1 - progress) / per_second if per_second is not None and per_second > 0 else None
 
 
 def _left(wait: Wait, now: float) -> float | None:
