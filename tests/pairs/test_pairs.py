@@ -103,6 +103,11 @@ def test_slow_links_stand_by_although_the_shared_format_is_too_large_for_them():
     assert problems_of(pair) == [], str(pair)
 
 
+def test_slow_link_that_has_delivered_does_not_enlarge_the_last_download_of_a_faster_one():
+    pair = run_pair(*draw_pair(12243))
+    assert problems_of(pair) == [], str(pair)
+
+
 @pytest.mark.long
 def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
     pair = run_pair(*draw_pair(8272))

@@ -90,7 +90,7 @@ class Traffic:
         self.step_seconds = min([self.step_seconds, *(member.step_seconds for member in delivering)])
         measured = [member for member in self._members.connected() if not member.upload_meter.is_probing]
         links = {member.learner_id: self._link_steps(member) for member in measured}
-        idle = links.keys() - candidates
+        idle = links.keys() - self._possible_pace_setters()
         work = combined_work(self._members.pace_candidates)
         self._rates = {who: _steady(rate, self._rates.get(who, 0.0)) for who, rate in work.rates.items()}
         kept = {member.learner_id for member in measured if member.is_kept}
@@ -117,6 +117,16 @@ class Traffic:
         if self._config.is_automatic("sync_every"):
             self.min_interval = min_interval
         self._interval = max(wanted_interval, min_interval)
+
+    def _possible_pace_setters(self) -> set[int]:
+        """Return whose links may set the interval. A learner that has stopped training does not take over that role.
+
+        The longer interval of its link would only enlarge the last downloads of the others.
+        """
+        activities = {member.learner_id: member.activity for member in self._members.pace_candidates}
+        training = {who for who, activity in activities.items() if activity is Activity.ACTIVE}
+        still_setting = activities.keys() & self.plan.pace_setters
+        return (training | still_setting) or set(activities)
 
     def _is_slow(self, member: Member) -> bool:
         speedup = self.upload_plan(member).needed_speedup
