@@ -65,6 +65,7 @@ def _explained_seconds(pair: Pair) -> Iterable[tuple[str, float]]:
     for learner_id, machine in enumerate(job.machines):
         if _spared_at(outcome, learner_id) <= gone_at:
             seconds = min(_seconds_of(waits_for_others, since=pair.without.seconds), _round_trip_seconds(machine))
+            seconds += _num_discarded(outcome, learner_id, DiscardReason.SLOW_LINK) / job.examples_per_second
             yield "the others had left the rest to it", repeat_seconds + seconds
     waited_seconds = _seconds_of(_waits(outcome, extra_id, set(WaitReason)), since=extra.incident.at_seconds)
     if extra.incident.kind != "quit":

@@ -103,9 +103,27 @@ def test_slow_links_stand_by_although_the_shared_format_is_too_large_for_them():
     assert problems_of(pair) == [], str(pair)
 
 
-def test_slow_link_that_has_delivered_does_not_enlarge_the_last_download_of_a_faster_one():
-    pair = run_pair(*draw_pair(12243))
+ENDINGS = {
+    "a slow link that has delivered does not enlarge the last download of another": 12243,
+    "the last step is not left to a slow machine that is far behind": 13085,
+    "work that the last learner loses during its last upload is repeated": 13141,
+    "a fragment that the last update needs is downloaded first": 13269,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_ending_on_slow_links(ending):
+    pair = run_pair(*draw_pair(ENDINGS[ending]))
     assert problems_of(pair) == [], str(pair)
+
+
+def test_late_machine_does_not_discard_the_steps_of_all_earlier_ones():
+    far = replace(FAR, upload_seconds=4000)
+    job = Job(unit="steps", length=100, machines=(far, far, replace(NEAR, start_seconds=160)), num_fragments=2)
+    outcome = run_job(job)
+    assert outcome.merged[2] > 0, str(outcome)
+    assert max(outcome.merged[:2]) + outcome.merged[2] >= 95, str(outcome)
 
 
 @pytest.mark.long

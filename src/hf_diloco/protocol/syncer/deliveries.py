@@ -49,6 +49,9 @@ class Deliveries:
         upload_seconds = self._traffic.upload_seconds
         seconds += upload_seconds(member)
         advances = [self._advance_within(seconds - upload_seconds(other), other) for other in quicker]
+        # It would leave its last step to learners that must first take all those by which their clocks are behind.
+        if not any(advances) and all(map(self._workload.share_behind, quicker)):
+            return math.inf
         work = self._workload.share_left(member) - self._workload.length.combined(advances)
         step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
         per_second = self._workload.length.combined(map(self._workload.share_per_second, (member, *quicker)))
@@ -99,9 +102,14 @@ class Deliveries:
         return self._workload.share_left(member) <= max(rounding, min(delivery, NEGLIGIBLE_SHARE))
 
     def at_risk(self, now: float) -> list[Member]:
-        """Return the learners with steps that the run counts on, and another would repeat if they never arrive."""
+        """Return the learners with steps that the run counts on, and would repeat if they never arrive.
+
+        A run that has only ever had one learner ends with that learner's last step, as plain training does.
+        """
+        if len(self._members) == 1:
+            return []
         helping = [member for member in self._members.expected(now) if member.can_help]
-        return [member for member in helping if self._has_work_at_risk(member, now)] if len(helping) > 1 else []
+        return [member for member in helping if self._has_work_at_risk(member, now)]
 
     def _has_work_at_risk(self, member: Member, now: float) -> bool:
         if member.connection not in LINKED:
@@ -117,14 +125,20 @@ class Deliveries:
             return False
         work = self._workload.share_left(member)
         if member.can_help and member.steps:
-            # Steps that it took alone have used up the schedule, so the others would not repeat them.
-            spent_share = (member.alone_at_step - member.settled_steps) * self._workload.share_of_step(member)
+            # Steps that it took without a quicker learner have used up the schedule, so nobody would repeat them.
+            spent_share = (member.quickest_at_step - member.settled_steps) * self._workload.share_of_step(member)
             if self._unit is Unit.STEPS and spent_share > LENGTH_TOLERANCE:
                 return False
             work += max(member.steps - member.settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:
                 seconds = self._upload_seconds(member, _num_unsent(member))
         return self._workload.length.combined(self._work_within(seconds, other) for other in quicker) > work
+
+    def is_quickest(self, member: Member) -> bool:
+        """Return whether a learner works alone, or only beside others whose links are at least as slow."""
+        upload_seconds = self._traffic.upload_seconds
+        others = (other for other in self._members.working if other is not member)
+        return all(0 < upload_seconds(member) <= upload_seconds(other) for other in others)
 
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
         """Return the others that could deliver the work of ``member`` in under ``seconds``, if they are a quorum."""

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Version
+from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.protocol.syncer.members import Member, Members
 
 MAX_FRAGMENT_BYTES = 1 << 30  # in fp32, with the default number of fragments
@@ -100,7 +101,7 @@ class Flow:
             # Send only missing fragments. Refreshing held ones would starve a joiner whose round trip outlasts a merge.
             capacity = min(window // 2, _MAX_JOIN_TRANSFERS) - len(in_flight)
             return [index for index in outdated if fragments[index].version is None][: max(capacity, 0)]
-        outdated = sorted(outdated, key=lambda index: (not fragments[index].awaits_merge, fragments[index].version))
+        outdated = sorted(outdated, key=lambda index: _download_rank(member, index))
         if self._is_unlimited:
             return outdated
         # Limit full fragments to half of the window. Otherwise the differences queued behind them would expire too.
@@ -113,3 +114,10 @@ class Flow:
                 selected.append(index)
                 full_capacity -= 1
         return selected[: max(window - len(in_flight), 0)]
+
+
+def _download_rank(member: Member, index: int) -> tuple[bool, bool, Version | None]:
+    """Sort first the fragments that a learner needs for its next update, and last those of which it sends no more."""
+    held = member.fragments[index]
+    is_delivered = member.activity is not Activity.ACTIVE and held.merged_steps >= member.steps
+    return is_delivered, not held.awaits_merge, held.version

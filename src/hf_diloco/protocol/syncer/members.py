@@ -125,7 +125,7 @@ class Member:
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
     kept_up_to: float = -math.inf  # the `link_seconds_per_byte` up to which it is not set aside as too slow
-    alone_at_step: int = 0  # its latest inner step during which no other learner worked
+    quickest_at_step: int = 0  # its latest inner step during which no learner with a quicker link worked
     was_told_standing: bool = False  # that it is set aside
     probed_at: float = -math.inf  # if it is set aside, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work

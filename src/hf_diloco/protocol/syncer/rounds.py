@@ -463,8 +463,8 @@ class Rounds:
             member.tokens = message.tokens
             member.throughput.record(message)
             member.transition(Event.STEPS)
-            if member.can_help and all(other is member for other in self.members.working):
-                member.alone_at_step = member.steps
+            if member.can_help and self.deliveries.is_quickest(member):
+                member.quickest_at_step = member.steps
             member.progressed_at = now
         if message.finished:
             was_stopped_early = member.instruction is Instruction.STOP and self.traffic.upload_seconds(member) > 0
