@@ -6,7 +6,9 @@ LONG_STAMP := .venv/.long-up-to-date
 LOADER_LIBRARIES := .venv/loader-libraries
 RUN := $(BIN)/python -m
 # pip compiles on one core. Some packages contain files for other versions of Python, which do not compile.
-COMPILE := $(RUN) compileall -qq -j 0 -x '/tests?/' .venv/lib || true
+# Few files of the excluded folders are ever imported, so Python compiles those at their first use.
+RARELY_USED := tests?|transformers/models|diffusers/pipelines|plotly/graph_objs|ray/rllib|ray/data
+COMPILE := $(RUN) compileall -qq -j 0 -x '/($(RARELY_USED))/' .venv/lib || true
 SUITES := extended direct old-tapes old-programs reverts architectures tutorials scripts node frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE

@@ -121,12 +121,12 @@ def replace_posix_spawn() -> None:
     os.posix_spawn = posix_spawn
 
 
-def replace_execv() -> None:
-    """Make the next call of ``os.execv`` keep the imported libraries."""
-    original = os.execv
+def replace_exec(name: str) -> None:
+    """Make the next call of ``os.execv`` or ``os.execvpe`` keep the imported libraries."""
+    original = getattr(os, name)
 
-    def execv(_: str, command: list[str]) -> NoReturn:
-        os.execv = original
-        raise Execute(command, os.environ)
+    def execute(_: str, command: list[str], environment: Mapping[str, str] = os.environ) -> NoReturn:
+        setattr(os, name, original)
+        raise Execute(command, environment)
 
-    os.execv = execv
+    setattr(os, name, execute)

@@ -24,6 +24,7 @@ import sys
 import termios
 import threading
 import time
+import weakref
 from typing import Any
 
 import descendants
@@ -35,6 +36,8 @@ LIBRARIES = (
     "hf_diloco.integrations.accelerate",
     "hf_diloco.cli.syncer",
     "hf_diloco.syncer.service",
+    "hf_diloco.links.learner_end",
+    "transformers.models.llama.modeling_llama",
 )
 MAX_COMMAND_BYTES = 2000
 MAX_ENVIRONMENT_BYTES = 1 << 14  # beyond the size of the server's own environment
@@ -100,8 +103,16 @@ def load() -> None:
         importlib.import_module("deepspeed")
     num_threads = len(os.listdir("/proc/self/task"))
     assert num_threads == 1, f"an import has started {num_threads - 1} threads: this process can no longer be forked"
+    _keep_operators_at_exit()
     gc.freeze()  # collections in the children would copy the pages they share
     atexit.register(setattr, builtins, "_", QuickExit())
+
+
+def _keep_operators_at_exit() -> None:
+    """Spare each child the exit handlers with which torch unregisters the operators of the preloaded libraries."""
+    for finalizer, info in list(weakref.finalize._registry.items()):
+        if getattr(info.func, "__module__", None) == "torch.library":
+            finalizer.atexit = False
 
 
 class QuickExit:
@@ -239,11 +250,15 @@ def prepare_descendant(command: list[str]) -> None:
         case ["-m", "hf_diloco.processes.guard", *_]:
             descendants.replace_posix_spawn()
         case ["-m", "hf_diloco.chaos.network", *_]:
-            descendants.replace_execv()
+            descendants.replace_exec("execv")
         case ["-m", "hf_diloco.processes.accelerate_launch", *options] if "--multi_gpu" in options:
             descendants.replace_popen()
+        case ["-m", "hf_diloco.processes.accelerate_launch", *_]:
+            descendants.replace_exec("execvpe")
         case ["-m", "hf_diloco.cli.main", "syncer", *_] if uses_rpc():
             start_fork_server("gateway")
+        case ["-m", "hf_diloco.cli.main", "shard", *_] if uses_rpc():  # its first link is the one to the coordinator
+            start_fork_server("courier")
         case ["-m", "hf_diloco.integrations.runner" | "hf_diloco.integrations.standby", *_] if uses_rpc():
             start_fork_server("courier")
         case _ if os.environ.get("RANK") == "0" and uses_rpc():

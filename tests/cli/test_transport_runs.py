@@ -40,14 +40,31 @@ def train_through_a_kill(launch, tmp_path, *words, options=(), **settings):
     return run, ["hfd-courier" in names for names in helpers]
 
 
-def test_run_without_rpc_survives_a_killed_learner(launch, tmp_path):
+@pytest.fixture
+def without_rpc(tmp_path):
+    """A folder for ``PYTHONPATH`` that removes RPC from torch in new interpreters."""
     site = tmp_path / "site"
     (info := site / "without_rpc-0.dist-info").mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: without_rpc\nVersion: 0\n")
     (info / "entry_points.txt").write_text("[torch.backends]\nwithout_rpc = without_rpc:remove\n")
     (site / "without_rpc.py").write_text(REMOVE_RPC)
-    run, uses_rpc = train_through_a_kill(launch, tmp_path, forks=False, PYTHONPATH=str(site))
+    return str(site)
+
+
+def test_run_without_rpc_uses_the_direct_transport(launch, without_rpc):
+    run = launch("--steps", 12, options=("--num-learners", 1), forks=False, PYTHONPATH=without_rpc)
+    assert run.wait() == 0, run.text()
+    assert_fell_back_and_saved(run)
+
+
+@pytest.mark.extended
+def test_run_without_rpc_survives_a_killed_learner(launch, tmp_path, without_rpc):
+    run, uses_rpc = train_through_a_kill(launch, tmp_path, forks=False, PYTHONPATH=without_rpc)
     assert uses_rpc == [False, False]
+    assert_fell_back_and_saved(run)
+
+
+def assert_fell_back_and_saved(run):
     for name in ("syncer.log", "learner-0.log"):
         assert (run.directory.logs / name).read_text().count("Using the direct transport: torch") == 1
     assert (run.directory.model / "model.safetensors").exists()

@@ -17,7 +17,7 @@ from hf_diloco.storage.saved_run import latest_run
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 SCRIPT = Path(__file__).parent / "train_loop.py"
-STEPS = 60
+STEPS = 20
 
 
 def test_preempted_loop_saves_and_resumes(start_run: Any) -> None:

@@ -104,7 +104,7 @@ def test_documented_command_trains_an_unmodified_loop(tmp_path, marker):
     write_script(tmp_path, LOOP_SETUP, first_block(LOOP_PAGE, ".attach(accelerator)"), keeps=" ")
     (tmp_path / "job.yaml").write_text(first_block(LOOP_PAGE, "diloco_config:"))
     command = first_block(LOOP_PAGE, marker).replace("launch", "launch --heartbeat-timeout-seconds 120")
-    run(command, tmp_path, forks=True)  # `accelerate launch` still starts new interpreters for the second command
+    run(command, tmp_path, forks=True)
     settings = json.loads((assert_trained_all_epochs(tmp_path) / "config.json").read_text())
     assert settings["sync_every"] == (12 if "job.yaml" in marker else None)
 
