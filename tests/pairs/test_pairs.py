@@ -48,6 +48,12 @@ def test_slow_machine_returns_the_examples_that_it_would_train_too_late():
     assert sum(pair.with_extra.trained) == 200
 
 
+def test_slow_machine_returns_examples_to_one_that_has_run_out():
+    late = replace(NEAR, step_seconds=16, start_seconds=170)
+    outcome = run_job(Job(unit="epochs", length=1, machines=(NEAR, late), num_fragments=2))
+    assert outcome.merged == [197, 3], "two steps show its speed, and it has then begun a third"
+
+
 def test_fast_machine_does_not_leave_its_last_steps_to_a_slow_one():
     pair = checked_pair(
         replace(NEAR, upload_seconds=3, download_seconds=1), replace(NEAR, step_seconds=16), "steps", 190
@@ -108,6 +114,7 @@ ENDINGS = {
     "the last step is not left to a slow machine that is far behind": 13085,
     "work that the last learner loses during its last upload is repeated": 13141,
     "a fragment that the last update needs is downloaded first": 13269,
+    "a slow machine that joins near the end returns its first lease": 14282,
 }
 
 

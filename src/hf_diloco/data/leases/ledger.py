@@ -185,8 +185,9 @@ class DataLedger:
         paced_steps = self._steps_in_time(learner_id, peers, members, now)
         max_held = self._limit(learner_id, peers, min(max_steps, paced_steps))
         # The reader of a stream would have to start again from its beginning to fill the gap.
-        if max_held < math.inf and data.spec.order != "stream":
-            revoked += pacing.surplus(reader, paced_steps)
+        if data.spec.order != "stream":
+            # A learner whose last upload is due keeps only the step that it has begun.
+            revoked += pacing.surplus(reader, paced_steps if max_held else 0)
         num_allowed = max(max_held - size_of(reader.held), 0)
         if is_limited := num_allowed < request.num_wanted:
             request = replace(request, num_wanted=int(num_allowed))
