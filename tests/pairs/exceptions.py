@@ -89,7 +89,8 @@ def _was_abandoned(pair: Pair) -> bool:
         wait.learner_id
         for wait in outcome.waits
         if wait.reason in _FOR_RETURNS
-        and math.isclose(wait.ended_at - outcome.left_at.get(wait.learner_id, math.inf), RETURN_SECONDS, abs_tol=1)
+        and wait.learner_id not in outcome.returned_at
+        and wait.ended_at - outcome.left_at.get(wait.learner_id, math.inf) > RETURN_SECONDS - 1
     }
     incomplete = [dataset for dataset in outcome.coverage.values() if dataset.num_unread]
     return bool(overdue) and all(overdue.intersection(dataset.learner_ids) for dataset in incomplete)
@@ -125,6 +126,9 @@ def _examples_omitted_by_steps(pair: Pair) -> float:
     for learner_id, machine in enumerate(job.machines):
         # Without the extra machine, a slower one may have trained on while the last uploads were under way.
         seconds = overtaken_seconds + _seconds_of(_waits(without, learner_id, [WaitReason.LAST_STEPS]), since=0)
+        # It also trained on while a faster machine was away, whose steps the extra one has now taken.
+        faster = [who for who in without.returned_at if job.machines[who].step_seconds < machine.step_seconds]
+        seconds += max((without.returned_at[who] - without.left_at[who] for who in faster), default=0)
         if machine.incident and machine.incident.at_seconds < outcome.seconds:
             seconds += machine.incident.away_seconds
         if _spared_at(outcome, learner_id) < outcome.seconds:

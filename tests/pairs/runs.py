@@ -58,6 +58,7 @@ class Outcome:
     waits: list[Waited]
     losses: list[Loss]
     left_at: dict[int, float]
+    returned_at: dict[int, float]  # when a learner that had left began to train again
     log: list[str]
 
     def __str__(self) -> str:
@@ -114,6 +115,7 @@ class JobRun(VirtualRun):
         self.waits: list[Waited] = []
         self.losses: list[Loss] = []
         self.left_at: dict[int, float] = {}
+        self.returned_at: dict[int, float] = {}
         self.interrupted = [0] * len(machines)
         self._job = job
         self._specs = [_data_spec(job, machine) for machine in machines]
@@ -196,6 +198,8 @@ class JobRun(VirtualRun):
     def _log(self, kind: str, **fields) -> None:
         if kind == "leave":
             self.left_at.setdefault(fields["learner_id"], self.now)
+        elif kind == "begin":
+            self.returned_at |= {who: self.now for who in fields["learner_ids"] if who in self.left_at}
         elif kind == "discarded":
             reason = DiscardReason(fields["reason"])
             self.losses.append(Loss(fields["learner_id"], reason, self.now, fields["tokens_discarded"]))
@@ -232,6 +236,7 @@ def run_job(job: Job) -> Outcome:
         waits=run.waits,
         losses=run.losses,
         left_at=run.left_at,
+        returned_at=run.returned_at,
         log=run.log,
     )
 
