@@ -199,6 +199,8 @@ class RpcClient:
 
     def _on_stream_failure(self, error: Exception) -> None:
         """Close the connection when a stream fails, since RPC would only notice on its next use of the stream."""
+        if isinstance(error, TimeoutError):  # any stream can be the first to notice that the connection is silent
+            error = StreamError(self._liveness.describe_silence("syncer"))
         is_explained = isinstance(error, StreamError)
         self._stream_failure = self._stream_failure or (str(error) if is_explained else "a data stream was lost")
         threading.Thread(target=self._failed, args=(error, ""), daemon=True).start()
