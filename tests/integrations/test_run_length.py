@@ -17,6 +17,7 @@ from hf_diloco import DiLoCoCallback
 from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError
 from hf_diloco.integrations.shared.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
+from hf_diloco.protocol.length import Tokens
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.learners.measure import Measure
@@ -178,3 +179,11 @@ def test_schedule_is_fitted_to_total_tokens(run, max_steps):
     assert rates[2:] == pytest.approx([5e-4 * (1 - step / 20) for step in range(2, 20)], abs=5e-4 / max_steps)
     status = run.syncer.status()
     assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
+
+
+def test_learner_takes_no_step_in_a_run_that_has_all_its_tokens(run, monkeypatch):
+    monkeypatch.setattr(Tokens, "reached", lambda length, _: length.amount)
+    run = run(total_tokens=4 * 20)
+    run.train(trainer := learner(run, 0, table(200), max_steps=20))
+    assert not reads(trainer)
+    torch.testing.assert_close(trainer.model.state_dict(), run.syncer.model()[0], atol=0, rtol=0)

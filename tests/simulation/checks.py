@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from functools import reduce
 from operator import and_
@@ -150,6 +151,15 @@ class _FinishedRun:
             reached = max(clock.global_step for clock in job.clocks)
             expect(reached >= job.num_steps, f"early end: no learner has passed step {reached}")
 
+    def _unavoidable_tokens(self) -> int:
+        """Count the first steps that began after the budget was spent, if the scripts read their data by themselves."""
+        if self._world.scenario.data != "own":
+            return 0
+        steps = self._world.steps[self._run.first_mark :]
+        first_steps = {step.pid: step for step in reversed(steps)}.values()
+        spent_at = steps[: math.ceil(self._run.budget / BATCH_SIZE)][-1].at
+        return sum(len(step.examples) for step in first_steps if step.began_at >= spent_at)
+
     def _check_budget(self) -> None:
         """Check that a run by tokens misses its length only by steps that were lost, or that it heard of too late."""
         run, merged = self._run, self._status.tokens.merged
@@ -160,7 +170,7 @@ class _FinishedRun:
             # The learners round to the nearest step, and complete the one during which they hear of the end.
             num_late_steps = 1.5 + 2 * scenario.links.latency_seconds / scenario.step_seconds
             unheard = sum(len(step.examples) for step in self._world.steps if step.is_cut_off)
-            most = budget + num_late_steps * step_tokens + unheard
+            most = budget + num_late_steps * step_tokens + unheard + self._unavoidable_tokens()
             expect(merged <= most, f"budget: exceeded with {merged} of {budget} tokens, {unheard} cut off")
             missing = self._tokens_missing(self._marks_too_late_to_repeat())
             least = budget - max(step_tokens / 2, NEGLIGIBLE_SHARE * budget) - missing

@@ -124,6 +124,10 @@ class Rank(ABC):
         ends_by_progress = self.ends_by_progress and not self.completes_own_steps
         return self.global_step < self.total_steps and self.schedule.expects_end(ends_by_progress=ends_by_progress)
 
+    def wait_until_needed(self) -> bool:
+        """Wait before the first step if the run has all its tokens. Return False if it ends without this learner."""
+        return not (self.ends_by_progress and self.schedule.progress >= 1) or self._continues()
+
     def _continues(self) -> bool:
         """Return whether the run has a step left. The learner only estimates the tokens, so the syncer decides."""
         if self._expects_end and not self._wait_for_end():

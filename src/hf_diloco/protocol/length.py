@@ -183,7 +183,8 @@ class Tokens(RunLength):
     """The tokens of all learners together. Lost work is trained again, unless it is lost after the last step.
 
     During an outage, a learner estimates its last step, and continues if the syncer then finds that tokens are missing.
-    The tokens of a learner that was cut off count gradually, so a late return can exceed the budget.
+    The tokens of a learner that was cut off count gradually, so a late return can exceed the budget. So can the first
+    step of a process that joins at the very end, if its script reads its data by itself.
     """
 
     unit = Unit.TOKENS

@@ -220,7 +220,9 @@ class Membership:
             first_step = 0 if self._resumed_at else self.learner.global_step
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
             self._randomness.update()
-            if not self.data.open(self.learner, self._parameters, self._resumed_at):
+            has_data = self.data.open(self.learner, self._parameters, self._resumed_at)
+            # A script that reads its data by itself cannot be kept from its first step.
+            if not has_data or (self.feed is not None and not self.learner.wait_until_needed()):
                 self.shutdown.finish()
         except BaseException:  # includes Ctrl-C while waiting for the start
             self.end()
