@@ -28,6 +28,7 @@ class _Return(NamedTuple):
     first: Update
     outer_step: int  # of the newest merge at that time
     fate: Literal["averaged", "dropped", "replaces"]
+    prevails: bool  # the global model consists mostly of this one afterwards
 
     def includes(self, update: Update) -> bool:
         is_same_process = update.update_id.partition("/")[0] == self.first.update_id.partition("/")[0]
@@ -67,8 +68,7 @@ class Rivals:
         return warnings
 
     def _decide(self, member: Member, update: Update, outer_step: int, num_steps_left: int) -> _Return:
-        learner_id, diverged_at = member.learner_id, update.diverged_at
-        assert diverged_at is not None
+        learner_id, diverged_at = member.learner_id, self._parted_at(member, update)
         newest_step = max(version.outer_step for version in self._current)
         # These have returned since this learner diverged, and may not have reached all fragments yet.
         others = [
@@ -78,22 +78,33 @@ class Rivals:
         ]
         num_merged_steps = self._current[update.fragment_index].outer_step - diverged_at
         num_steps_apart = min(update.steps, max([num_merged_steps, *(other.steps for other in others)]))
+        num_merged_tokens = self._shares.tokens_missed(member, update)
+        num_other_tokens = max(num_merged_tokens, sum(other.tokens for other in others))
+        prevails = update.tokens >= _REPLACING_RATIO * num_other_tokens
         if not is_too_far_apart(diverged_at, num_steps_apart, num_steps_left):
             if outer_step >= self.repaired_at:
                 self.sound_step = min(version.outer_step for version in self._current)
             repaired_at = outer_step + num_repair_steps(diverged_at, num_steps_apart)
             self.repaired_at = max(self.repaired_at, repaired_at)
-            return _Return(update, newest_step, "averaged")
-        num_merged_tokens = self._shares.tokens_missed(member, update)
-        num_other_tokens = max(num_merged_tokens, sum(other.tokens for other in others))
-        if update.tokens < _REPLACING_RATIO * num_other_tokens:
-            return _Return(update, newest_step, "dropped")
+            return _Return(update, newest_step, "averaged", prevails)
+        if not prevails:
+            return _Return(update, newest_step, "dropped", prevails)
         text = (
             f"The model of learner {learner_id} replaces the global one, because the two were {num_steps_apart:,} "
             f"steps apart, too many to average so near the end. It lacks about {num_other_tokens:,.0f} merged tokens."
         )
         self._warnings.append(Warn(learner_id, text))
-        return _Return(update, newest_step, "replaces")
+        return _Return(update, newest_step, "replaces", prevails)
+
+    def _parted_at(self, member: Member, update: Update) -> int:
+        """Return the outer step since which a model differs from the global one, which may be its own earlier state."""
+        assert update.diverged_at is not None
+        earlier = self._returns.get(member.learner_id)
+        merged_version = member.fragments[update.fragment_index].merged_version
+        if earlier is None or merged_version is None or not earlier.prevails:
+            return update.diverged_at
+        is_still_apart = earlier.first.diverged_at == update.diverged_at
+        return max(update.diverged_at, merged_version.outer_step) if is_still_apart else update.diverged_at
 
     def adjusted(self, merge: MergeRound, num_steps_left: int) -> MergeRound:
         """Return a merge with other shares if it is to replace the global parameters, or would set them back."""
