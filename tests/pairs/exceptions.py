@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 
+from hf_diloco.algorithm.divergence import is_too_far_apart
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, relative_size
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, RETURN_SECONDS
 from hf_diloco.protocol.wait_reason import WaitReason
-from pairs.checks import Pair, excess_seconds, missing_own_work, missing_work
+from pairs.checks import TOLERANCE, Pair, excess_seconds, missing_own_work, missing_work
 from pairs.jobs import Machine
 from pairs.runs import Outcome, Waited
 
@@ -23,6 +24,7 @@ _MAX_SHARE = 0.05
 _MIN_PAIRS = 100
 
 _FOR_UPLOADS = (WaitReason.DELIVERY, WaitReason.HELD_DATA, WaitReason.FINAL_UPDATES)
+_FOR_THE_REST = (*_FOR_UPLOADS, WaitReason.CONTINUATION)
 _FOR_RETURNS = (WaitReason.ONLY_READER, WaitReason.RESTART)
 
 
@@ -37,6 +39,8 @@ def exception_for(pair: Pair, problem: str) -> str | None:
     if kind in ("less work", "left out") and _was_abandoned(pair):
         return "the readers of a dataset were away for too long"
     if kind == "left out" and _was_apart(pair):
+        return "a site was too far apart to be averaged"
+    if kind == "less work" and pair.job.unit == "steps" and missing_work(pair) <= _num_apart(pair):
         return "a site was too far apart to be averaged"
     if kind == "left out" and _outlasted_the_wait(pair):
         return "an evaluation outlasted the end's wait"
@@ -54,17 +58,23 @@ def _explained_seconds(pair: Pair) -> Iterable[tuple[str, float]]:
     yield "the last uploads are timed to within a fragment", fragment_seconds
     if outcome.merged[extra_id] and any(machine.incident for machine in job.machines):
         yield "it took over from an absent learner", _upload_seconds(pair, extra_id)
+    if job.unit != "steps" and _num_apart(pair):
+        reset = {loss.learner_id for loss in outcome.losses if loss.reason is DiscardReason.APART}
+        upload_seconds = max(_upload_seconds(pair, who) for who in reset)
+        yield "a site was too far apart to be averaged", _num_apart(pair) / job.examples_per_second + upload_seconds
     if extra.incident is None:
         return
 
-    repeat_seconds = outcome.interrupted[extra_id] / job.examples_per_second if extra_id in outcome.left_at else 0.0
+    is_repeated = job.unit != "steps" and extra_id in outcome.left_at
+    repeat_seconds = outcome.interrupted[extra_id] / job.examples_per_second if is_repeated else 0.0
     yield "its unmerged work was repeated", repeat_seconds
     gone_at = outcome.left_at.get(extra_id, extra.incident.at_seconds + extra.incident.away_seconds)
+    gone_at += SyncerConfig.link_timeout_seconds  # until then, the run counts on its work
     # A learner that stood by delivers once more, unless a slower machine completes the rest sooner.
-    waits_for_others = [wait for who in range(extra_id) for wait in _waits(outcome, who, _FOR_UPLOADS)]
+    waits_for_the_rest = [wait for wait in outcome.waits if wait.reason in _FOR_THE_REST]
     for learner_id, machine in enumerate(job.machines):
         if _spared_at(outcome, learner_id) <= gone_at:
-            seconds = min(_seconds_of(waits_for_others, since=pair.without.seconds), _round_trip_seconds(machine))
+            seconds = min(_seconds_of(waits_for_the_rest, since=pair.without.seconds), _round_trip_seconds(machine))
             seconds += _num_discarded(outcome, learner_id, DiscardReason.SLOW_LINK) / job.examples_per_second
             yield "the others had left the rest to it", repeat_seconds + seconds
     waited_seconds = _seconds_of(_waits(outcome, extra_id, set(WaitReason)), since=extra.incident.at_seconds)
@@ -99,36 +109,47 @@ def _was_abandoned(pair: Pair) -> bool:
 def _was_apart(pair: Pair) -> bool:
     """Return whether the only readers of datasets lack no more than what was discarded as too far apart."""
     outcome = pair.with_extra
-    readers = [dataset.learner_ids[0] for dataset in outcome.coverage.values() if len(dataset.learner_ids) == 1]
+    readers = _only_readers(outcome)
     return pair.job.unit != "epochs" and all(
         missing_own_work(outcome, who) <= _num_discarded(outcome, who, DiscardReason.APART) for who in readers
     )
 
 
+def _num_apart(pair: Pair) -> int:
+    """Count the examples that were discarded in favor of another machine, if it has trained enough to be a rival."""
+    outcome, machines = pair.with_extra, pair.job.with_machine(pair.extra).machines
+    rivals = {who for who, one in enumerate(machines) if is_too_far_apart(0, outcome.merged[who] // one.batch_size, 0)}
+    return sum(_num_discarded(outcome, who, DiscardReason.APART) for who in range(len(machines)) if rivals - {who})
+
+
 def _outlasted_the_wait(pair: Pair) -> bool:
-    """Return whether the run gave up on a pause of the extra machine, and all lost work is a negligible share."""
-    job, extra, _, outcome = pair
-    if job.unit == "epochs" or extra.incident is None or extra.incident.kind != "pause":
-        return False
-    returns_at = extra.incident.at_seconds + extra.incident.away_seconds
-    has_given_up = any(wait.ended_at < returns_at for wait in _waits(outcome, len(job.machines), [WaitReason.PAUSE]))
-    return has_given_up and sum(outcome.trained) - sum(outcome.merged) <= NEGLIGIBLE_SHARE * sum(outcome.trained)
+    """Return whether the run gave up on the pause of each reader that lacks work, after an hour if that matters."""
+    outcome, machines = pair.with_extra, pair.job.with_machine(pair.extra).machines
+    is_negligible = sum(outcome.trained) - sum(outcome.merged) <= NEGLIGIBLE_SHARE * sum(outcome.trained)
+
+    def was_given_up(learner_id: int) -> bool:
+        incident, waits = machines[learner_id].incident, _waits(outcome, learner_id, [WaitReason.PAUSE])
+        if not (incident and waits and waits[-1].ended_at < incident.at_seconds + incident.away_seconds):
+            return False
+        return is_negligible or _seconds_of(waits, since=0) >= RETURN_SECONDS
+
+    lacking = [who for who in _only_readers(outcome) if missing_own_work(outcome, who) > 0]
+    return pair.job.unit != "epochs" and all(map(was_given_up, lacking))
+
+
+def _only_readers(outcome: Outcome) -> list[int]:
+    return [dataset.learner_ids[0] for dataset in outcome.coverage.values() if len(dataset.learner_ids) == 1]
 
 
 def _examples_omitted_by_steps(pair: Pair) -> float:
     """Return what the others could not train while the extra machine used up the steps, less what that one added."""
-    job, extra, without, outcome = pair
-    if job.unit != "steps":
+    job, _, without, outcome = pair
+    if job.unit != "steps" or not _has_merged_its_steps(pair):
         return 0.0
-    # A faster machine leaves the others less time for each of its steps.
-    overtaken_seconds = outcome.trained[-1] / extra.batch_size * max(job.step_seconds - extra.step_seconds, 0)
     num_omitted = 0.0
     for learner_id, machine in enumerate(job.machines):
-        # Without the extra machine, a slower one may have trained on while the last uploads were under way.
-        seconds = overtaken_seconds + _seconds_of(_waits(without, learner_id, [WaitReason.LAST_STEPS]), since=0)
-        # It also trained on while a faster machine was away, whose steps the extra one has now taken.
-        faster = [who for who in without.returned_at if job.machines[who].step_seconds < machine.step_seconds]
-        seconds += max((without.returned_at[who] - without.left_at[who] for who in faster), default=0)
+        # The steps were used up this much sooner.
+        seconds = max(without.trained_until[learner_id] - max(outcome.trained_until), 0)
         if machine.incident and machine.incident.at_seconds < outcome.seconds:
             seconds += machine.incident.away_seconds
         if _spared_at(outcome, learner_id) < outcome.seconds:
@@ -136,6 +157,15 @@ def _examples_omitted_by_steps(pair: Pair) -> float:
         num_lost = outcome.interrupted[learner_id] + _num_discarded(outcome, learner_id, DiscardReason.SLOW_LINK)
         num_omitted += min(seconds * machine.examples_per_second + num_lost, without.merged[learner_id])
     return num_omitted - outcome.merged[-1]
+
+
+def _has_merged_its_steps(pair: Pair) -> bool:
+    """Return whether the machines together have merged the run's steps, except for those lost in an incident."""
+    outcome, machines = pair.with_extra, pair.job.with_machine(pair.extra).machines
+    num_steps = sum(
+        (outcome.merged[who] + outcome.interrupted[who]) / one.batch_size for who, one in enumerate(machines)
+    )
+    return num_steps >= (1 - TOLERANCE) * pair.job.length
 
 
 def _spared_at(outcome: Outcome, learner_id: int) -> float:

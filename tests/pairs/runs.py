@@ -59,6 +59,7 @@ class Outcome:
     losses: list[Loss]
     left_at: dict[int, float]
     returned_at: dict[int, float]  # when a learner that had left began to train again
+    trained_until: list[float]  # when each learner's last step ended
     log: list[str]
 
     def __str__(self) -> str:
@@ -225,7 +226,9 @@ def run_job(job: Job) -> Outcome:
         run.run(limit_seconds)
     finally:
         run.syncer.close()
+    trained_until = [0.0] * len(job.machines)
     for process in run.processes:
+        trained_until[process.learner_id] = process.milestones.last_step_at or trained_until[process.learner_id]
         run.log.append(f"learner {process.learner_id}: {process.milestones}")
     return Outcome(
         seconds=math.inf if run.saved_at is None else run.saved_at,
@@ -237,6 +240,7 @@ def run_job(job: Job) -> Outcome:
         losses=run.losses,
         left_at=run.left_at,
         returned_at=run.returned_at,
+        trained_until=trained_until,
         log=run.log,
     )
 

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from hf_diloco.protocol.syncer.link_policy import relative_size
 from hf_diloco.protocol.wait_reason import WaitReason
-from pairs.checks import excess_seconds, problems_of, run_pair
+from pairs.checks import problems_of, run_pair
 from pairs.exceptions import are_too_many, exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair
 from pairs.runs import Waited, run_job
@@ -67,12 +68,40 @@ def test_end_waits_for_a_long_evaluation_of_the_learner_that_holds_most_of_the_w
     assert pair.with_extra.merged == pair.with_extra.trained
 
 
-def test_wait_is_named_if_a_learner_stands_by_for_one_on_a_fast_link_that_pauses():
-    near = replace(NEAR, incident=Incident("pause", at_seconds=45, away_seconds=200))
-    far = replace(NEAR, upload_seconds=100, download_seconds=20)
-    outcome = run_job(Job(unit="tokens", length=90, machines=(near, far), num_fragments=2))
-    assert outcome.seconds > 245
-    assert any(wait.learner_id == 0 and wait.ended_at - wait.began_at > 150 for wait in outcome.waits), outcome.log
+@pytest.mark.parametrize(("unit", "length"), [("tokens", 200), ("epochs", 1)])
+def test_learner_stands_by_for_one_that_pauses_only_as_long_as_another_upload_takes(unit, length):
+    near = replace(NEAR, incident=Incident("pause", at_seconds=70, away_seconds=900))
+    far = replace(NEAR, upload_seconds=600, download_seconds=60)
+    outcome = run_job(Job(unit=unit, length=length, machines=(near, far), num_fragments=2))
+    assert 70 + relative_size("int2") * far.upload_seconds < outcome.trained_until[1] < 400, outcome.log
+    assert (0, WaitReason.CONTINUATION) in [(wait.learner_id, wait.reason) for wait in outcome.waits], outcome.log
+
+
+@pytest.mark.parametrize("length", [110, 120, 130])
+def test_last_updates_do_not_queue_behind_an_earlier_one(length):
+    far = replace(NEAR, upload_seconds=400, download_seconds=40)
+    outcome = run_job(Job(unit="steps", length=length, machines=(far, far), num_fragments=2))
+    upload_seconds = relative_size("int2") * far.upload_seconds
+    assert outcome.seconds - max(outcome.trained_until) == pytest.approx(upload_seconds, rel=0.1)
+    assert outcome.merged == outcome.trained
+
+
+def test_work_on_a_link_that_is_still_being_measured_can_be_repeated():
+    pair = checked_pair(NEAR, replace(FAR, upload_seconds=2400), "tokens", 108)
+    assert pair.with_extra.merged == [108, 0]
+
+
+def test_machine_that_joins_during_the_last_uploads_overtakes_them():
+    job = Job(unit="tokens", length=60, machines=(FAR, FAR), num_fragments=4)
+    pair = run_pair(job, replace(NEAR, start_seconds=80))
+    assert pair.with_extra.seconds < 0.6 * pair.without.seconds, str(pair)
+    assert pair.with_extra.merged == [0, 0, 60]
+
+
+def test_end_waits_for_a_long_evaluation_of_the_only_reader_of_a_dataset():
+    site = replace(NEAR, dataset="own", incident=Incident("pause", at_seconds=9, away_seconds=900))
+    pair = checked_pair(NEAR, replace(site, upload_seconds=100, download_seconds=20), "tokens", 60)
+    assert pair.with_extra.merged == pair.with_extra.trained
 
 
 def delayed(pair, seconds, waits):
@@ -99,6 +128,14 @@ def test_equal_machine_on_a_fast_link_must_nearly_halve_the_time():
     assert exception_for(slower, problem) is None
 
 
+@pytest.mark.parametrize(("num_steps", "is_excused"), [(60, True), (50, False)])
+def test_exception_for_a_run_by_steps_needs_all_its_steps_merged(num_steps, is_excused):
+    job = Job(unit="steps", length=60, machines=(replace(NEAR, step_seconds=8, batch_size=4),), num_fragments=2)
+    pair = run_pair(job, NEAR)
+    outcome = replace(pair.with_extra, merged=[0, num_steps], trained_until=[0, 0])
+    assert bool(exception_for(pair._replace(with_extra=outcome), "less work")) == is_excused
+
+
 def test_at_most_one_pair_in_twenty_may_need_an_exception():
     assert not are_too_many(15, 300)
     assert are_too_many(16, 300)
@@ -115,6 +152,10 @@ ENDINGS = {
     "work that the last learner loses during its last upload is repeated": 13141,
     "a fragment that the last update needs is downloaded first": 13269,
     "a slow machine that joins near the end returns its first lease": 14282,
+    "the slowest link expects the next one to stand by too": 9112,
+    "a finished learner uploads while a slower one takes its last steps": 15300,
+    "the last update of a diverged learner waits for only one download": 16269,
+    "a model is not discarded in favor of its own earlier state": 17072,
 }
 
 
@@ -137,18 +178,18 @@ def test_late_machine_does_not_discard_the_steps_of_all_earlier_ones():
 def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
     pair = run_pair(*draw_pair(8272))
     assert pair.with_extra.trained[1] >= 0.98 * pair.job.length, str(pair)
-    assert all(exception_for(pair, problem) for problem in problems_of(pair)), str(pair)
+    assert problems_of(pair) == [], str(pair)
 
 
 @pytest.mark.long
-def test_slowest_link_expects_the_next_one_to_stand_by_too():
-    pair = run_pair(*draw_pair(9112))
-    # One fragment takes a fifth of this run, so the extra machine's gain of 2.5 % is lost in the timing of the uploads.
-    assert excess_seconds(pair) <= 0, str(pair)
+def test_link_is_not_kept_free_if_the_learners_would_end_too_far_apart():
+    job, extra = draw_pair(17379)
+    outcome = run_job(job.with_machine(extra))
+    assert outcome.merged == outcome.trained, str(outcome)
 
 
 @pytest.mark.long
 def test_slow_machine_beside_the_syncer_does_not_drive_two_distant_ones_apart():
     pair = run_pair(*draw_pair(11283))
     assert pair.with_extra.merged == pair.with_extra.trained, str(pair)
-    assert all(exception_for(pair, problem) for problem in problems_of(pair)), str(pair)
+    assert problems_of(pair) == [], str(pair)

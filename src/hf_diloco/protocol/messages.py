@@ -523,7 +523,7 @@ class Ask(Stamped):
 
     round: RoundId
     fragment_index: int
-    version: Version = _NO_VERSION  # A diverged learner must hold this version, the current one, before it answers.
+    version: Version = _NO_VERSION  # A diverged learner must hold at least this version before it answers.
     wire_format: str = ""  # The update uses this format, or that of `Welcome` if it is empty.
     interval_steps: int = 0  # If links make it longer than H, this learner's updates of a fragment are so far apart.
     asked_at: float | None = None  # The syncer's clock had this time, from which it measures an answer that is late.

@@ -1,7 +1,8 @@
 """Keeps a slow link from delaying the end of a run, or from using up its data.
 
 A learner whose last updates take longer than those of the others begins them that much earlier, so that all arrive
-together. It then *stands by*, and trains again if the others leave or lose their work.
+together. It then *stands by*, and trains again if the others leave or lose their work. Its link is kept free for that
+moment: it is not asked for an update that would still be in transit (see ``Traffic.is_free``).
 
 If the others could repeat a learner's work before it arrives, it is *too late*. Like any learner that cannot help, it
 then gets no data, and nothing waits for it. It takes part again if its link improves or the others leave.
@@ -10,16 +11,34 @@ then gets no data, and nothing waits for it. It takes part again if its link imp
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
+from hf_diloco.algorithm.divergence import is_too_far_apart
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Send, Stop
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, MAY_TRAIN, WAITING, Activity, Event, Instruction
+from hf_diloco.protocol.syncer.member_states import (
+    FINISHED,
+    LINKED,
+    MAY_TRAIN,
+    WAITING,
+    Activity,
+    Connection,
+    Event,
+    Instruction,
+)
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member, Members
 from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.protocol.syncer.workload import Workload
+
+
+class _Successors(NamedTuple):
+    """The learners that train on while another delivers its last updates, and the work that they do in that time."""
+
+    members: list[Member]
+    work: float
 
 
 class Deliveries:
@@ -35,27 +54,59 @@ class Deliveries:
     def _unit(self) -> Unit:
         return self._workload.length.unit
 
+    def record_step(self, member: Member, now: float) -> None:
+        """Update what follows from a learner's new step."""
+        if member.can_help and self._is_quickest(member):
+            member.quickest_at_step = member.steps
+        self.estimate_end(member, now)
+
+    def estimate_end(self, member: Member, now: float) -> None:
+        """Update ``Member.seconds_left`` after a step, or after the learner's link was measured."""
+        is_needed = member.steps > 0 and self._has_slow_upload(member)
+        seconds = self._seconds_left(member, now) if is_needed else math.inf
+        if 0 < seconds < math.inf and self._would_end_apart(member, seconds):
+            seconds = math.inf  # another merge is worth the delay
+        member.seconds_left = seconds
+
+    def _would_end_apart(self, member: Member, seconds: float) -> bool:
+        """Return whether a learner could no longer be averaged in after training for this long without a merge."""
+        num_unmerged = member.steps - member.settled_steps
+        num_apart = num_unmerged + math.ceil(seconds / member.step_seconds)
+        return len(self._members) > 1 and is_too_far_apart(member.global_step - num_unmerged, num_apart, 0)
+
+    def _seconds_left(self, member: Member, now: float) -> float:
+        """Return how long a learner will train until it stands by, or the work is used up."""
+        workload = self._workload
+        others = [other for other in self._members.working if other is not member]
+        if self._unit is Unit.EPOCHS:
+            others = [other for other in others if workload.shares_data(member, other)]
+        work = workload.share_left(member) - self._successors(member, now).work
+        if workload.share() < 1:  # otherwise it is about to be stopped
+            work += min(map(workload.share_behind, (member, *others)))
+        per_second = workload.length.combined(map(workload.share_per_second, (member, *others)))
+        return max(work, 0.0) / per_second if per_second else math.inf
+
     def steps_left(self, member: Member, now: float) -> float:
         """Return how many more steps a learner can take without delaying the end."""
+        workload, successors = self._workload, self._successors(member, now)
+        # It would leave its last step to learners that must first take all those by which their clocks are behind.
+        if not successors.work and all(map(workload.share_behind, successors.members)):
+            return math.inf
+        per_second = workload.length.combined(map(workload.share_per_second, (member, *successors.members)))
+        seconds = (workload.share_left(member) - successors.work) / per_second
+        if member.activity is Activity.ACTIVE:  # its last updates could not begin any sooner
+            seconds = max(seconds, member.backlog_seconds(now))
+        return seconds / (member.step_seconds if member.steps else self._traffic.step_seconds)
+
+    def _successors(self, member: Member, now: float) -> _Successors:
         seconds = self._delivery_seconds(member)
         # Learners that wait for data take whatever returns to the pool, such as discarded work.
         quicker = [other for other in self._quicker(member, seconds, now) if other.activity in WAITING]
-        if member.activity in WAITING and member.steps:  # a few more steps would restart its delivery
-            seconds *= 2
+        if member.activity in WAITING:  # more steps would need another delivery after the present one
+            seconds += self._upload_seconds(member, member.num_undelivered)
         quicker += [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
-        if not quicker:
-            return math.inf
-        # The last updates of each learner queue behind one that is in transit.
-        upload_seconds = self._traffic.upload_seconds
-        seconds += upload_seconds(member)
-        advances = [self._advance_within(seconds - upload_seconds(other), other) for other in quicker]
-        # It would leave its last step to learners that must first take all those by which their clocks are behind.
-        if not any(advances) and all(map(self._workload.share_behind, quicker)):
-            return math.inf
-        work = self._workload.share_left(member) - self._workload.length.combined(advances)
-        step_seconds = member.step_seconds if member.steps else self._traffic.step_seconds
-        per_second = self._workload.length.combined(map(self._workload.share_per_second, (member, *quicker)))
-        return work / per_second / step_seconds
+        advances = (self._advance_within(seconds, other) for other in quicker)
+        return _Successors(quicker, self._workload.length.combined((0.0, *advances)))
 
     def instruct(self, member: Member, now: float, *, is_waiting: bool, has_step_left: bool) -> Send | None:
         """Decide whether a learner that has just reported trains on, stands by or stops.
@@ -79,6 +130,17 @@ class Deliveries:
             member.transition(Event.STANDS_BY)
             member.begin_delivery(now)
         return None
+
+    def needs_trial_step(self, member: Member, now: float) -> bool:
+        """Return whether a new learner on a fast link should show its speed, in case it can overtake a slow upload."""
+        if member.steps or member.upload_meter.is_probing or self._has_slow_upload(member):
+            return False
+        return any(map(self._has_slow_upload, self.at_risk(now)))
+
+    def precedes_final_rounds(self, member: Member) -> bool:
+        """Return whether a learner that has finished should begin its last updates without waiting for the others."""
+        was_stopped_early = member.instruction is Instruction.STOP and self._traffic.upload_seconds(member) > 0
+        return was_stopped_early or self._has_slow_upload(member) or not self._traffic.is_awaited(member)
 
     def stop_if_delivered(self, now: float) -> list[Send]:
         """Stop the learners that stand by, if a merge has secured the last tokens of the run."""
@@ -115,7 +177,8 @@ class Deliveries:
         if member.connection not in LINKED:
             return member.settled_steps < member.steps
         is_training = member.activity is Activity.ACTIVE and member.present(now)
-        return self._traffic.upload_seconds(member) > 0 and (is_training or member.num_undelivered > 0)
+        may_be_slow = self._traffic.upload_seconds(member) > 0 or member.upload_meter.is_probing
+        return may_be_slow and (is_training or member.num_undelivered > 0)
 
     def is_too_late(self, member: Member, now: float) -> bool:
         """Return whether the others could repeat a learner's work, and do the rest, before its updates arrive."""
@@ -134,25 +197,31 @@ class Deliveries:
                 seconds = self._upload_seconds(member, _num_unsent(member))
         return self._workload.length.combined(self._work_within(seconds, other) for other in quicker) > work
 
-    def is_quickest(self, member: Member) -> bool:
+    def _is_quickest(self, member: Member) -> bool:
         """Return whether a learner works alone, or only beside others whose links are at least as slow."""
         upload_seconds = self._traffic.upload_seconds
         others = (other for other in self._members.working if other is not member)
         return all(0 < upload_seconds(member) <= upload_seconds(other) for other in others)
 
+    def _has_slow_upload(self, member: Member) -> bool:
+        return self._is_worth_timing(self._traffic.upload_seconds(member))
+
+    def _is_worth_timing(self, seconds: float) -> bool:
+        """Return whether a transfer outlasts the steps that a merge overlaps with, and may begin ahead of others."""
+        return seconds > self._config.overlap_steps * self._traffic.step_seconds and accepts_late_updates(self._config)
+
     def _quicker(self, member: Member, seconds: float, now: float) -> list[Member]:
         """Return the others that could deliver the work of ``member`` in under ``seconds``, if they are a quorum."""
-        config = self._config
-        if seconds <= config.overlap_steps * self._traffic.step_seconds or not accepts_late_updates(config):
+        if not self._is_worth_timing(seconds):
             return []
         # A learner that is set aside does not return for a pause or a reconnection of the others.
         others = self._members.expected(now)
         if member.can_help:
-            others = [other for other in self._members.connected() if _is_alive(other, now)]
+            others = [other for other in self._members.connected() if _pause_seconds(other, now) < seconds]
         others = [other for other in others if other is not member and _takes_work(other)]
         quicker = [other for other in others if self._delivery_seconds(other) + self._lead_seconds(other) < seconds]
         quicker = [other for other in quicker if self._workload.shares_data(member, other)]
-        return quicker if len(quicker) >= config.min_quorum else []
+        return quicker if len(quicker) >= self._config.min_quorum else []
 
     def _lead_seconds(self, member: Member) -> float:
         """Return by how much a learner must be quicker to take over any work, since it trains in whole steps."""
@@ -187,9 +256,13 @@ def _num_unsent(member: Member) -> int:
 
 def _takes_work(member: Member) -> bool:
     """Return whether a learner has a known speed and link, and trains whatever is left."""
-    return member.tokens > 0 and not member.upload_meter.is_probing and member.takes_work
+    is_measured = member.tokens > 0 and not member.upload_meter.is_probing
+    return is_measured and member.takes_work and member.connection is not Connection.LEAVING
 
 
-def _is_alive(member: Member, now: float) -> bool:
-    """Return whether a learner trains, or will after an evaluation."""
-    return member.present(now) or now < member.alive_at + IDLE_SECONDS
+def _pause_seconds(member: Member, now: float) -> float:
+    """Return how much longer a learner is expected to pause, as for an evaluation: as long as it already has."""
+    if member.present(now):
+        return 0.0
+    is_alive = now < member.alive_at + IDLE_SECONDS
+    return now - (member.progressed_at or member.linked_at) if is_alive else math.inf

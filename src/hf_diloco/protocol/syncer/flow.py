@@ -119,5 +119,7 @@ class Flow:
 def _download_rank(member: Member, index: int) -> tuple[bool, bool, Version | None]:
     """Sort first the fragments that a learner needs for its next update, and last those of which it sends no more."""
     held = member.fragments[index]
-    is_delivered = member.activity is not Activity.ACTIVE and held.merged_steps >= member.steps
+    request = member.requests.get(index)
+    sent_steps = request.steps if request and request.version == held.version else held.merged_steps
+    is_delivered = member.activity is not Activity.ACTIVE and sent_steps >= member.steps
     return is_delivered, not held.awaits_merge, held.version

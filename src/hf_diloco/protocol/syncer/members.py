@@ -49,6 +49,7 @@ class Request(NamedTuple):
     num_tokens: int  # merged into the fragment by then; the learner trains on while a late update travels
     upload_seconds: float  # expected
     deadline: float = math.inf  # until which its round waits for it; set when that round has its quorum
+    version: Version | None = None  # which a learner that has diverged must download before it answers
 
     @property
     def is_late(self) -> bool:
@@ -116,6 +117,7 @@ class Member:
     return_trip_seconds: Average = field(default_factory=Average)
     answered_at: float = -math.inf  # when its last update arrived, for any round
     applied_at: float = 0.0  # when it last acknowledged a global update
+    last_applied: int | None = None  # the fragment of that update, on its present connection
     apply_lag_steps: int = 0  # see Hello
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
@@ -126,6 +128,7 @@ class Member:
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
     kept_up_to: float = -math.inf  # the `link_seconds_per_byte` up to which it is not set aside as too slow
     quickest_at_step: int = 0  # its latest inner step during which no learner with a quicker link worked
+    seconds_left: float = math.inf  # until its last updates, if its slow link must be kept free for them
     was_told_standing: bool = False  # that it is set aside
     probed_at: float = -math.inf  # if it is set aside, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
@@ -219,6 +222,15 @@ class Member:
     def heard_at(self) -> float:
         """When the learner last connected, disconnected or showed that it works."""
         return max(self.absent_since, self.linked_at, self.alive_at, self.progressed_at or 0.0)
+
+    def backlog_seconds(self, now: float) -> float:
+        """Return how long the requested updates will still occupy the learner's link."""
+        if not self.requests:
+            return 0.0
+        first, *others = self.requests.values()
+        started_at = max(first.asked_at + self.step_seconds, self.answered_at)
+        seconds = min(max(started_at + first.upload_seconds - now, 0.0), first.upload_seconds)
+        return seconds + sum(request.upload_seconds for request in others)
 
     def timeout(self, seconds: float) -> float:
         """Return a timeout, lengthened if the learner's steps are so long that it would cover only a few."""

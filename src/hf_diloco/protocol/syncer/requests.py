@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import NO_ROUND, Ask, Send, SendProbes, UpdateRefused
+from hf_diloco.protocol.messages import NO_ROUND, Ask, Send, SendProbes, UpdateRefused, Version
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.link_policy import MAX_STRETCH, accepts_late_updates
 from hf_diloco.protocol.syncer.member_states import Activity
@@ -32,9 +32,11 @@ class Requests:
         recipients: dict[Ask, list[int]] = {}
         num_tokens = self._shares.num_tokens[ask.fragment_index]
         for member, deadline in zip(members, deadlines, strict=True):
-            request = Request(ask.round, now, member.steps, num_tokens, self._traffic.upload_seconds(member), deadline)
+            own = self._addressed(ask, member, now)
+            upload_seconds = self._traffic.upload_seconds(member)
+            request = Request(ask.round, now, member.steps, num_tokens, upload_seconds, deadline, own.version)
             member.requests[ask.fragment_index] = request
-            recipients.setdefault(self._addressed(ask, member, now), []).append(member.learner_id)
+            recipients.setdefault(own, []).append(member.learner_id)
         return [Send(tuple(learner_ids), message) for message, learner_ids in recipients.items()]
 
     def _addressed(self, ask: Ask, member: Member, now: float) -> Ask:
@@ -42,11 +44,23 @@ class Requests:
         interval = max(plan.interval, self._traffic.min_interval)
         return replace(
             ask,
+            version=self._needed_version(ask, member),
             wire_format="" if plan.wire_format == self._config.wire_format else plan.wire_format,
             interval_steps=math.ceil(interval) if interval > self._config.sync_every else 0,
             asked_at=now,
             slowdown=self._traffic.slowdown(member),
         )
+
+    def _needed_version(self, ask: Ask, member: Member) -> Version:
+        """Return the version that a learner has to download before it answers, in case it has diverged.
+
+        On a slow link, a last update does not wait for a second download in a row, which would arrive just as outdated.
+        """
+        if member.activity is Activity.ACTIVE or not self._traffic.has_slow_download(member):
+            return ask.version
+        held = member.fragments[ask.fragment_index]
+        just_applied = held.version if member.last_applied == ask.fragment_index else None
+        return held.in_flight or just_applied or ask.version
 
     def keep_if_in_transit(self, member: Member, fragment_index: int) -> bool:
         """Keep the request of a closing round if the link is what delays the update, and return whether it was kept.

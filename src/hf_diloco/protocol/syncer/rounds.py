@@ -32,7 +32,7 @@ from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.ending import MERGING, Ending, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event, Instruction
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event
 from hf_diloco.protocol.syncer.members import RETIRED, HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.open_rounds import (
     AcceptUpdate,
@@ -349,6 +349,10 @@ class Rounds:
                 self._on_supplied(message)
             case ms.Progress():
                 self._on_progress(member, message, now)
+            case ms.Probe() if member.steps and not member.upload_meter.is_probing:
+                self._refresh(now)
+                self._just_trains = False
+                self.deliveries.estimate_end(member, now)
             case ms.Alive():
                 member.alive_at = now
             case ms.DataRequest():
@@ -402,6 +406,7 @@ class Rounds:
         self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
+        member.last_applied = None
         member.awaited_until = -math.inf
         self._standings.record_hello(member, now)
         self._crashes.record_hello(member)
@@ -463,12 +468,10 @@ class Rounds:
             member.tokens = message.tokens
             member.throughput.record(message)
             member.transition(Event.STEPS)
-            if member.can_help and self.deliveries.is_quickest(member):
-                member.quickest_at_step = member.steps
+            self.deliveries.record_step(member, now)
             member.progressed_at = now
         if message.finished:
-            was_stopped_early = member.instruction is Instruction.STOP and self.traffic.upload_seconds(member) > 0
-            if member.activity is Activity.ACTIVE and (was_stopped_early or not self.traffic.is_awaited(member)):
+            if member.activity is Activity.ACTIVE and self.deliveries.precedes_final_rounds(member):
                 member.begin_delivery(now)  # so that it delivers while the others still train
             member.transition(Event.FINISHES)
             if not message.is_ahead:
@@ -526,6 +529,7 @@ class Rounds:
             member.hold(message.fragment_index, message.version)
             held.is_rounded = message.rounding is not None
             member.applied_at = now
+            member.last_applied = message.fragment_index
             if not message.keeps_local:
                 held.num_tokens_applied = held.num_tokens_in_flight  # later merges are not in this version
                 if not message.at_step:

@@ -11,6 +11,7 @@ from hf_diloco.protocol.link_meter import NOISE_SECONDS
 from hf_diloco.protocol.messages import Message, Probe, Stamped
 from hf_diloco.protocol.syncer.copy_pace import CopyPace, slowdown_of
 from hf_diloco.protocol.syncer.link_policy import (
+    MAX_LOAD,
     LinkPlan,
     LinkSteps,
     UploadPlan,
@@ -20,7 +21,7 @@ from hf_diloco.protocol.syncer.link_policy import (
     plan_links,
     relative_size,
 )
-from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Standing
+from hf_diloco.protocol.syncer.member_states import FINISHED, MAY_TRAIN, Activity, Connection, Standing
 from hf_diloco.protocol.syncer.members import Member, Members, combined_work
 
 _MIN_MODEL_SECONDS = 1.0  # a link that transfers the model in bf16 faster than this counts as unlimited
@@ -177,15 +178,19 @@ class Traffic:
         return not member.upload_meter.is_probing and self.upload_plan(member).is_awaited
 
     def is_free(self, member: Member, now: float, num_planned: int = 0) -> bool:
-        """Return whether an update that is requested now, after ``num_planned`` others, would not wait for the link."""
+        """Return whether an update that is requested now, after ``num_planned`` others, would not wait for the link.
+
+        Nor may it make the learner's last updates wait, which include the same fragment again.
+        """
+        if member.upload_meter.is_probing and member.connection is not Connection.LEAVING:
+            return False  # the update would queue behind the probes, and in a format that may be far too large
         if member.to_merge or member.activity in FINISHED:
             return True  # without further steps, an update does not age
-        backlog_seconds = num_planned * self.upload_seconds(member)
-        if member.requests:
-            first, *others = member.requests.values()
-            started_at = max(first.asked_at + member.step_seconds, member.answered_at)
-            backlog_seconds += min(max(started_at + first.upload_seconds - now, 0.0), first.upload_seconds)
-            backlog_seconds += sum(request.upload_seconds for request in others)
+        upload_seconds = self.upload_seconds(member)
+        backlog_seconds = member.backlog_seconds(now) + num_planned * upload_seconds
+        is_training = member.activity is Activity.ACTIVE and member.instruction in MAY_TRAIN
+        if is_training and member.seconds_left < max(backlog_seconds, member.step_seconds) + upload_seconds:
+            return False
         return backlog_seconds <= (self._config.overlap_steps + member.apply_lag_steps) * member.step_seconds
 
     def download_fits(self, member: Member, size: float) -> bool:
@@ -205,9 +210,15 @@ class Traffic:
     def is_download_free(self, member: Member) -> bool:
         """Return whether a lagging learner's link could be idle before its next acknowledgement arrives."""
         model_steps = self._link_steps(member).download * relative_size(self.download_format(member))
-        num_queued = sum(held.in_flight is not None for held in member.fragments) - 1
-        backlog_seconds = num_queued * model_steps * self.step_seconds / self._config.num_fragments
-        return backlog_seconds <= (self._config.overlap_steps + member.apply_lag_steps) * member.step_seconds
+        fragment_seconds = model_steps * self.step_seconds / self._config.num_fragments
+        gap_seconds = (self._config.overlap_steps + member.apply_lag_steps) * member.step_seconds
+        num_in_flight = sum(held.in_flight is not None for held in member.fragments)
+        # A queued download ages, and holds up one that becomes urgent. So the link rests between two if the plan has
+        # room for that, or if the learner only delivers, and acknowledges without waiting for the end of a step.
+        max_gap_share = 1.0 if member.num_undelivered else 1 - MAX_LOAD
+        if gap_seconds <= max_gap_share * fragment_seconds:
+            return not num_in_flight
+        return (num_in_flight - 1) * fragment_seconds <= gap_seconds
 
     def needed_bytes_per_second(self, member: Member) -> float | None:
         """Return the download rate of a link that is sped up enough for a learner to help, if it cannot help now."""

@@ -23,6 +23,7 @@ from hf_diloco.protocol.syncer.member_states import (
     LINKED,
     RELEASED,
     STARTED,
+    WAITING,
     Activity,
     Connection,
     Instruction,
@@ -119,19 +120,23 @@ class Waits:
         for member in self._possible_end.awaited(self._workload.share()):
             yield Wait(member.learner_id, WaitReason.END_OF_EPOCH, _hangs_at(member))
         activities = {member.activity for member in self._members.resting}
-        if Activity.OUT_OF_DATA in activities:
-            for wait in self._workload.recorded.data.waits:
-                if wait.learner_id is not None and wait.learner_id in self._members:
-                    yield wait._replace(until=min(wait.until, _hangs_at(self._members[wait.learner_id])))
-        if Activity.STANDING_BY in activities:
-            for member in self._deliveries.at_risk(now):
-                until = _hangs_at(member) if member.connection in LINKED else self._reconnects_by(member)
-                yield Wait(member.learner_id, WaitReason.DELIVERY, until)
-        # Those that stand by have left the rest to the others, even if no work is at risk.
-        is_left_to_others = has_finished or (Activity.STANDING_BY in activities and not self._deliveries.at_risk(now))
+        for_held_work = list(self._for_held_work(activities, now))
+        yield from for_held_work
+        # Those that wait have left the rest to the others, even if none of these holds any work.
+        is_left_to_others = has_finished or (not activities.isdisjoint(WAITING) and not for_held_work)
         for member in linked:
             if is_left_to_others and member.activity is Activity.ACTIVE:
                 yield Wait(member.learner_id, WaitReason.CONTINUATION, _continues_by(member))
+
+    def _for_held_work(self, resting: set[Activity], now: float) -> Iterator[Wait]:
+        if Activity.OUT_OF_DATA in resting:
+            for wait in self._workload.recorded.data.waits:
+                if wait.learner_id is not None and wait.learner_id in self._members:
+                    yield wait._replace(until=min(wait.until, _hangs_at(self._members[wait.learner_id])))
+        if Activity.STANDING_BY in resting:
+            for member in self._deliveries.at_risk(now):
+                until = _hangs_at(member) if member.connection in LINKED else self._reconnects_by(member)
+                yield Wait(member.learner_id, WaitReason.DELIVERY, until)
 
     # From then until the final merges
 
@@ -171,9 +176,10 @@ class Waits:
         num_unmerged_tokens = (1 - member.settled_steps / member.steps) * member.tokens
         readers = [one for one in self._members.values() if one is member or self._workload.shares_data(member, one)]
         if num_unmerged_tokens > LENGTH_TOLERANCE * sum(reader.tokens for reader in readers):
-            # The learner has saved the others this much time.
+            # The learner has saved the others this much time. The only reader of a dataset gets its usual hour.
             rate = sum(one.tokens_per_second for one in self._members.present)
-            return max(member.tokens / (rate or math.inf), LONG_PAUSE_SECONDS)
+            saved_seconds = member.tokens / (rate or math.inf)
+            return max(saved_seconds, RETURN_SECONDS if len(readers) == 1 else LONG_PAUSE_SECONDS)
         run_seconds = self._workload.last_step * self._members.pace_seconds
         return min(NEGLIGIBLE_SHARE * run_seconds - self._ending.finish_wait_seconds, LONG_PAUSE_SECONDS)
 

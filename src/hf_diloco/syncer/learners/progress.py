@@ -219,6 +219,8 @@ class SharedProgress:
         self._measure.estimate(member)
         position = self._measure.position(member)
         is_waiting = report.expects_end
+        if is_waiting and self._rounds.deliveries.needs_trial_step(member, now):
+            position = position.with_step_left()
         actions = self._rounds.instruct(learner_id, now, is_waiting=is_waiting, has_step_left=position.has_step_left)
         if not (is_waiting and member.instruction is Instruction.STOP):
             self._send(learner_id, self._schedules.review(learner_id, position, now, is_waiting=is_waiting))
