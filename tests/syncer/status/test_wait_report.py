@@ -87,3 +87,14 @@ def test_wait_for_a_healthy_learner_is_shown_after_a_minute_or_ten_steps(step_se
         report.update(now)
         report.describe(status, now)
         assert len(status.wait_notes) == (now == shown_at)
+
+
+def test_wait_for_an_evaluation_is_shown_before_it_expires():
+    machine = Machine(step_seconds=1.0, num_examples=100)
+    pausing = Machine(step_seconds=1.0, num_examples=100, incident=Incident("pause", 40, 200))
+    run, status = JobRun(Job(unit="steps", length=50, machines=(machine, pausing), num_fragments=2)), Status()
+    run.run(95)
+    run.syncer.wait_report.describe(status, run.now)
+    (note,) = status.wait_notes
+    assert "to end a pause" in note
+    assert "hf-diloco evict RUN_DIR 1" in note

@@ -70,13 +70,14 @@ class WaitReport:
         groups: dict[WaitReason, list[Wait]] = defaultdict(list)
         for key, wait in self._waits.items():
             # The headline of the status and the learners that join already explain the start.
-            if now >= self._began_at[key] + self._shown_after(wait) and wait.reason is not WaitReason.START:
+            if now >= self._began_at[key] + self._shown_after(wait, now) and wait.reason is not WaitReason.START:
                 groups[wait.reason].append(wait)
         return groups
 
-    def _shown_after(self, wait: Wait) -> float:
+    def _shown_after(self, wait: Wait, now: float) -> float:
         member = None if wait.learner_id is None else self._rounds.members.get(wait.learner_id)
-        if member is not None and wait.reason.is_normal:
+        # The wait for a learner that pauses may expire within that time, and cost its work.
+        if member is not None and wait.reason.is_normal and member.state(now) != "idle":
             return member.timeout(_MIN_SHOWN_IF_NORMAL_SECONDS)
         return _MIN_SHOWN_SECONDS
 
