@@ -160,12 +160,12 @@ def _examples_omitted_by_steps(pair: Pair) -> float:
 
 
 def _has_merged_its_steps(pair: Pair) -> bool:
-    """Return whether the machines together have merged the run's steps, except for those lost in an incident."""
-    outcome, machines = pair.with_extra, pair.job.with_machine(pair.extra).machines
-    num_steps = sum(
-        (outcome.merged[who] + outcome.interrupted[who]) / one.batch_size for who, one in enumerate(machines)
-    )
-    return num_steps >= (1 - TOLERANCE) * pair.job.length
+    """Return whether the machines together have merged the run's steps, except for those that the run had to lose."""
+    job, extra, _, outcome = pair
+    num_steps = _num_discarded(outcome, len(job.machines), DiscardReason.SLOW_LINK) / extra.batch_size
+    for learner_id, machine in enumerate(job.with_machine(extra).machines):
+        num_steps += (outcome.merged[learner_id] + outcome.interrupted[learner_id]) / machine.batch_size
+    return num_steps >= (1 - TOLERANCE) * job.length
 
 
 def _spared_at(outcome: Outcome, learner_id: int) -> float:

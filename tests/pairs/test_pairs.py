@@ -156,6 +156,7 @@ ENDINGS = {
     "a finished learner uploads while a slower one takes its last steps": 15300,
     "the last update of a diverged learner waits for only one download": 16269,
     "a model is not discarded in favor of its own earlier state": 17072,
+    "a late machine does not discard the steps that one took beside a much slower one": 18137,
 }
 
 

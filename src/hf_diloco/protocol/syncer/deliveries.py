@@ -56,6 +56,8 @@ class Deliveries:
 
     def record_step(self, member: Member, now: float) -> None:
         """Update what follows from a learner's new step."""
+        if member.first_global_step is None:
+            member.first_global_step = member.global_step - member.steps
         if member.can_help and self._is_quickest(member):
             member.quickest_at_step = member.steps
         self.estimate_end(member, now)
@@ -183,19 +185,24 @@ class Deliveries:
     def is_too_late(self, member: Member, now: float) -> bool:
         """Return whether the others could repeat a learner's work, and do the rest, before its updates arrive."""
         seconds = self._delivery_seconds(member)
-        quicker = self._quicker(member, seconds, now)
+        quicker = [other for other in self._quicker(member, seconds, now) if self._covers_steps(other, member)]
         if not quicker:
             return False
         work = self._workload.share_left(member)
         if member.can_help and member.steps:
-            # Steps that it took without a quicker learner have used up the schedule, so nobody would repeat them.
-            spent_share = (member.quickest_at_step - member.settled_steps) * self._workload.share_of_step(member)
-            if self._unit is Unit.STEPS and spent_share > LENGTH_TOLERANCE:
-                return False
             work += max(member.steps - member.settled_steps, 0) * self._workload.share_of_step(member)
             if member.activity is not Activity.ACTIVE:
                 seconds = self._upload_seconds(member, _num_unsent(member))
         return self._workload.length.combined(self._work_within(seconds, other) for other in quicker) > work
+
+    def _covers_steps(self, other: Member, member: Member) -> bool:
+        """Return False if ``member`` holds steps that used up the schedule without ``other``. Nobody repeats those."""
+        if self._unit is not Unit.STEPS or not (member.can_help and member.steps):
+            return True
+        num_unmerged = member.steps - member.settled_steps
+        num_together = max(member.global_step - (other.first_global_step or 0), 0)
+        num_spent = max(member.quickest_at_step - member.settled_steps, num_unmerged - num_together)
+        return num_spent * self._workload.share_of_step(member) <= LENGTH_TOLERANCE
 
     def _is_quickest(self, member: Member) -> bool:
         """Return whether a learner works alone, or only beside others whose links are at least as slow."""

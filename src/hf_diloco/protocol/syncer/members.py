@@ -127,6 +127,7 @@ class Member:
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
     kept_up_to: float = -math.inf  # the `link_seconds_per_byte` up to which it is not set aside as too slow
+    first_global_step: int | None = None  # at which its process began to train
     quickest_at_step: int = 0  # its latest inner step during which no learner with a quicker link worked
     seconds_left: float = math.inf  # until its last updates, if its slow link must be kept free for them
     was_told_standing: bool = False  # that it is set aside
