@@ -157,6 +157,7 @@ ENDINGS = {
     "the last update of a diverged learner waits for only one download": 16269,
     "a model is not discarded in favor of its own earlier state": 17072,
     "a late machine does not discard the steps that one took beside a much slower one": 18137,
+    "nobody stands by for work on a link that is still being measured": 20048,
 }
 
 

@@ -35,7 +35,7 @@ from hf_diloco.protocol.syncer.workload import Workload
 
 
 class _Successors(NamedTuple):
-    """The learners that train on while another delivers its last updates, and the work that they do in that time."""
+    """The learners that train on while another delivers its last updates, and how far they advance the run."""
 
     members: list[Member]
     work: float
@@ -108,7 +108,16 @@ class Deliveries:
             seconds += self._upload_seconds(member, member.num_undelivered)
         quicker += [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
         advances = (self._advance_within(seconds, other) for other in quicker)
-        return _Successors(quicker, self._workload.length.combined((0.0, *advances)))
+        work = self._workload.length.combined((0.0, *advances))
+        return _Successors(quicker, work and max(work - self._doubtful_work(member), 0.0))
+
+    def _doubtful_work(self, member: Member) -> float:
+        """Return the work that would be repeated if the links that are being measured turned out too slow."""
+        if self._unit is Unit.STEPS:
+            return 0.0
+        probing = [other for other in self._members.present if other.upload_meter.is_probing]
+        peers = [other for other in probing if self._workload.shares_data(member, other)]
+        return sum((other.steps - other.settled_steps) * self._workload.share_of_step(other) for other in peers)
 
     def instruct(self, member: Member, now: float, *, is_waiting: bool, has_step_left: bool) -> Send | None:
         """Decide whether a learner that has just reported trains on, stands by or stops.
