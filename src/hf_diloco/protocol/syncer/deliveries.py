@@ -60,6 +60,7 @@ class Deliveries:
             member.first_global_step = member.global_step - member.steps
         if member.can_help and self._is_quickest(member):
             member.quickest_at_step = member.steps
+        member.delivery_seconds = self._delivery_seconds(member)
         self.estimate_end(member, now)
 
     def estimate_end(self, member: Member, now: float) -> None:
@@ -102,6 +103,9 @@ class Deliveries:
 
     def _successors(self, member: Member, now: float) -> _Successors:
         seconds = self._delivery_seconds(member)
+        # A link that learners share seems faster during a delivery, because the others keep it free for their own.
+        if member.activity in WAITING and member.steps > member.discarded_steps:
+            seconds = max(seconds, member.delivery_seconds)
         # Learners that wait for data take whatever returns to the pool, such as discarded work.
         quicker = [other for other in self._quicker(member, seconds, now) if other.activity in WAITING]
         if member.activity in WAITING:  # more steps would need another delivery after the present one

@@ -129,6 +129,7 @@ class Member:
     kept_up_to: float = -math.inf  # the `link_seconds_per_byte` up to which it is not set aside as too slow
     first_global_step: int | None = None  # at which its process began to train
     quickest_at_step: int = 0  # its latest inner step during which no learner with a quicker link worked
+    delivery_seconds: float = 0.0  # for an update of every fragment, as estimated at its latest step
     seconds_left: float = math.inf  # until its last updates, if its slow link must be kept free for them
     was_told_standing: bool = False  # that it is set aside
     probed_at: float = -math.inf  # if it is set aside, the outer step at which its link was last measured
