@@ -97,17 +97,19 @@ class Deliveries:
             return math.inf
         per_second = workload.length.combined(map(workload.share_per_second, (member, *successors.members)))
         seconds = (workload.share_left(member) - successors.work) / per_second
-        if member.activity is Activity.ACTIVE:  # its last updates could not begin any sooner
-            seconds = max(seconds, member.backlog_seconds(now))
+        backlog_seconds = member.backlog_seconds(now)
+        if member.activity is Activity.ACTIVE and not self._would_end_apart(member, backlog_seconds):
+            seconds = max(seconds, backlog_seconds)  # its last updates could not begin any sooner
         return seconds / (member.step_seconds if member.steps else self._traffic.step_seconds)
 
     def _successors(self, member: Member, now: float) -> _Successors:
         seconds = self._delivery_seconds(member)
+        # Learners that wait for data take whatever returns to the pool, such as discarded work. They are compared
+        # without the additions below, so that no two of them leave the work to each other.
+        quicker = [other for other in self._quicker(member, seconds, now) if other.activity in WAITING]
         # A link that learners share seems faster during a delivery, because the others keep it free for their own.
         if member.activity in WAITING and member.steps > member.discarded_steps:
             seconds = max(seconds, member.delivery_seconds)
-        # Learners that wait for data take whatever returns to the pool, such as discarded work.
-        quicker = [other for other in self._quicker(member, seconds, now) if other.activity in WAITING]
         if member.activity in WAITING:  # more steps would need another delivery after the present one
             seconds += self._upload_seconds(member, member.num_undelivered)
         quicker += [other for other in self._quicker(member, seconds, now) if other.activity is Activity.ACTIVE]
