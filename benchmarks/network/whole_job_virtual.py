@@ -37,6 +37,7 @@ from whole_job_layouts import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, p
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.simulate.plan import PAYLOAD_FRACTION
 from hf_diloco.simulate.real_size import RealSize
 from hf_diloco.simulate.virtual_run import Model, Speed, VirtualRun
 from hf_diloco.storage.run_spec import layout_of
@@ -124,7 +125,8 @@ def simulate(
         times = marks.started_at, marks.first_step_at, marks.last_step_at, marks.exited_at or math.inf
         in_steps = [None if seconds is None else seconds / STEP_SECONDS for seconds in times]
         stays.append(Stay(process.learner_id, process.progress.counters.steps, *in_steps))
-    planned = planned_steps(layout, upload_steps, num_parameters, num_fragments)
+    # Virtual links have none of the overhead that the plan deducts.
+    planned = planned_steps(layout, PAYLOAD_FRACTION * upload_steps, num_parameters, num_fragments)
     return Outcome(layout.num_steps, run.saved_at / STEP_SECONDS, stays, planned), run
 
 

@@ -37,8 +37,8 @@ def job_seconds(
     merge_steps = num_fragments / needs.max_merges_per_second(site) / site.step_seconds
     if not is_syncer_at_home:
         return (probe_steps + num_steps / site.num_learners + max(delivery_steps, merge_steps)) * site.step_seconds
-    # The local learner trains while the others do not. Their last updates queue behind one that is in transit.
-    idle_steps = delivery_steps * (1 + 1 / num_fragments)
+    # The local learner trains while the others do not.
+    idle_steps = delivery_steps
     if others_join_late:
         idle_steps += probe_steps + link.download * relative_size(finest_format(link.download / upload.interval))
     training_steps = min((num_steps + num_remote * idle_steps) / site.num_learners, num_steps)

@@ -46,7 +46,7 @@ from hf_diloco.syncer.shards.capacity import (
 )
 
 _CHEAPER_FORMATS = ("int8", "int4")  # for a syncer whose CPU is the limit, in order of preference
-_PAYLOAD_FRACTION = 0.9  # of the rate of a busy link; the rest goes to headers and congestion control
+PAYLOAD_FRACTION = 0.9  # of the rate of a busy link; the rest goes to headers and congestion control
 _CPU_FRACTION = 0.75  # the rest is left for checkpoints and joining learners
 _RECONFIGURE_SECONDS = 12.0  # of elastic data-parallel training; fitted to arXiv 2604.21428, Table 1
 _NUM_SIMULATED_FAILURES = 1000
@@ -224,7 +224,7 @@ class Needs:
         return encoded_size(self.layout.num_parameters, "bf16") / self._bytes_per_step(site)
 
     def _bytes_per_step(self, site: Site) -> float:
-        return _PAYLOAD_FRACTION * self.available_mbit(site) * 1e6 / 8 * site.step_seconds
+        return PAYLOAD_FRACTION * self.available_mbit(site) * 1e6 / 8 * site.step_seconds
 
     @property
     def chosen_settings(self) -> dict[str, Any]:
@@ -366,10 +366,10 @@ class Needs:
         """Estimate how long one learner takes to download the model while the others train."""
         site = site.downstream
         mbit = min(site.learner_mbit, min(site.syncer_mbit, site.connection_mbit) / self.shard_fraction)
-        return self.late_join * 8 / (_PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
+        return self.late_join * 8 / (PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
 
     def _max_merges_per_step(self, site: Site) -> float:
-        link_limit = self._num_fragments / self.sync_every * _PAYLOAD_FRACTION / self.network_load(site)
+        link_limit = self._num_fragments / self.sync_every * PAYLOAD_FRACTION / self.network_load(site)
         cpu_limit = self.max_merges_per_second(site) * site.step_seconds
         latency_limit = self.merges_per_second_in_flight(site) * site.step_seconds
         return min(self._protocol_merges_per_step, link_limit, cpu_limit, latency_limit)
