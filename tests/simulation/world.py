@@ -134,9 +134,11 @@ class Run:
         return self.options.get("total_tokens")
 
     def offshoot(self, name: str, *, without: tuple[str, ...]) -> Run:
-        """Return a second run with the same history and options. It has one learner and is not started yet."""
+        """Return a second run with the same history and options. It is not started yet."""
         options = {key: value for key, value in self.options.items() if key not in without}
-        run = Run(self.world, name, options | {"min_quorum": 1}, 1)
+        # A run by epochs waits an hour for the only reader of a dataset.
+        needs_second_reader = self.world.scenario.has_second_corpus and self.job.num_epochs and len(self.learners) > 1
+        run = Run(self.world, name, options | {"min_quorum": 1}, 2 if needs_second_reader else 1)
         vars(run.job).update(vars(self.job), address=run.job.address, clocks=list(self.job.clocks))
         run.first_mark, run.faults = self.first_mark, list(self.faults)
         return run
