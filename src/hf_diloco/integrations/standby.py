@@ -67,6 +67,7 @@ def _restart_if_environment_changes(
     is_library = "-packages" in path or module.startswith("hf_diloco.")
     is_script = module == "__main__" or (path.startswith(sources) and not is_library)
     if is_script or (name.startswith(_READ_AT_IMPORT) and module.partition(".")[0] not in _LIBRARIES):
+        helper.end_unused()  # `execv` skips the exit handlers
         os.chdir(directory)
         os.execv(sys.executable, [sys.executable, "-m", RUNNER, *argv])
 
