@@ -208,7 +208,7 @@ class Traffic:
         return finest_format(self._link_steps(member).download / self._interval)
 
     def is_download_free(self, member: Member) -> bool:
-        """Return whether a lagging learner's link could be idle before its next acknowledgement arrives."""
+        """Return whether a lagging learner should be sent another fragment before its next acknowledgement."""
         model_steps = self._link_steps(member).download * relative_size(self.download_format(member))
         fragment_seconds = model_steps * self.step_seconds / self._config.num_fragments
         gap_seconds = (self._config.overlap_steps + member.apply_lag_steps) * member.step_seconds
