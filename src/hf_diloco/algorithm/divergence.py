@@ -6,6 +6,9 @@ toward them by the learner's share d of the tokens since the two parted, and the
 
     Θ ← Θ - d · Σ w Δ / Σ w - (1 - d) · (outer step of the others)
 
+If another diverged model is averaged in while Δ is in transit, the change of the global parameters since then is added
+to Δ. Otherwise, what both have learned would be added twice, and what both lack would be removed twice.
+
 Two models that were apart for most of their training have learned different features, and their average is worse than
 either until further training has repaired it. A run that is about to end therefore keeps only one of them. The limits
 come from benchmarks/quality/long_apart.py.
@@ -48,6 +51,11 @@ def weight_if_behind(num_own_steps: int, num_global_steps: int, num_steps_left: 
 def share_of_diverged(num_diverged_tokens: float, num_round_tokens: float, num_missed_tokens: float) -> float:
     """Return d, given the tokens of the diverged updates, of their whole round, and of the merges that they missed."""
     return num_diverged_tokens / (num_missed_tokens + num_round_tokens)
+
+
+def rebase_(mean_distance: Tensor, earlier: Tensor, current: Tensor, weight: float) -> None:
+    """Make the distances from ``earlier`` parameters, which have ``weight`` in the mean, relative to ``current``."""
+    mean_distance.add_(current.sub(earlier).mul_(weight))
 
 
 def average_in_(value: Tensor, mean_distance: Tensor, share: float) -> None:

@@ -84,6 +84,13 @@ class KeptCopies(NamedTuple):
     expects_checkpoints: bool = False  # A learner may yet return with the parameters that it saved at a stop.
 
 
+class Rebase(NamedTuple):
+    """Corrects outdated distances in a merge. See :mod:`hf_diloco.protocol.syncer.anchors`."""
+
+    weights: tuple[tuple[Version, float], ...] = ()  # The change since each version is added to the mean distance.
+    kept: tuple[Version, ...] = ()  # Later merges may need these versions.
+
+
 class Stamp(NamedTuple):
     """When a message was sent, on the sender's clock, and the size of its payload."""
 
@@ -291,6 +298,7 @@ class Update(Stamped):
     wire_format: str
     held_seconds: float  # The request waited this long for the step boundary that answered it.
     at_step: int = 0  # This process had completed this many inner steps.
+    tokens_trained: int = 0  # The report of those steps may arrive later, or never.
     diverged_at: int | None = None  # If the learner has diverged, its parameters include merges up to this step.
     asked_at: float | None = None  # The learner repeats that of the `Ask`.
 

@@ -175,6 +175,7 @@ class Merge(_Message, frozen=True):
     shares: ms.Shares | None = None
     formats: ms.Formats | None = None
     copies: ms.KeptCopies | None = None  # This is `None` if no learner may lag in this run.
+    rebase: ms.Rebase | None = None
 
 
 class Merged(_Message, frozen=True):
@@ -190,6 +191,7 @@ class Merged(_Message, frozen=True):
     update_seconds: float = 0.0  # spent on checking and adding the updates
     disk_seconds: float = 0.0  # spent on the journal and on waiting for a checkpoint
     arithmetic: str = "tensor"
+    rebase: ms.Rebase | None = None  # This lacks the versions that the shard has lost.
 
 
 class Commit(_Message, frozen=True):

@@ -16,7 +16,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.data_records import Allotment, DataPlan
-from hf_diloco.protocol.messages import Formats, RoundId, Rounding, Shares, Version
+from hf_diloco.protocol.messages import Formats, Rebase, RoundId, Rounding, Shares, Version
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.simulate.spool import Spool, SpooledQueue
 from hf_diloco.storage import events
@@ -65,6 +65,7 @@ class Merge(_Record, frozen=True):
     cuts: list[Cut]
     shares: Shares | None = None
     formats: Formats | None = None
+    rebase: Rebase | None = None
 
     def __str__(self) -> str:
         return f"the merge of fragment {self.fragment_index} at step {self.version.outer_step} (line {self.line})"
@@ -300,7 +301,7 @@ class Recording:
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index
         round_id = event.round
-        merge = Merge(number, index, event.version, event.digest, [], event.shares, event.formats)
+        merge = Merge(number, index, event.version, event.digest, [], event.shares, event.formats, event.rebase)
         arithmetic = event.arithmetic or Arithmetic.name
         for one in event.participants:
             process = self._by_incarnation.get(one.incarnation)

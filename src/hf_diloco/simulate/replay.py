@@ -309,7 +309,9 @@ class Replay:
             deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
             updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
-        self._executor.merge(merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats)
+        self._executor.merge(
+            merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats, merge.rebase
+        )
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")
         self._on_merge()

@@ -132,6 +132,7 @@ class Round(Event, kw_only=True, tag="round"):
     arithmetic: str | None = None  # the merge implementation, which a replay must match; None before release 0.3.0
     shares: ms.Shares | None = None  # None for the paper's rule, which all merges followed before release 0.5.0
     formats: ms.Formats | None = None  # None if both are the run's setting
+    rebase: ms.Rebase | None = None
 
 
 class Applied(Event, kw_only=True, tag="applied"):

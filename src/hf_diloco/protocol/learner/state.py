@@ -656,6 +656,7 @@ class LearnerState:
             wire_format=ask.wire_format or self.welcome.wire_format,
             held_seconds=cut.held_seconds,
             at_step=self.counters.steps,
+            tokens_trained=self.counters.tokens,
             diverged_at=cut.diverged_at,
             asked_at=ask.asked_at,
         )

@@ -68,6 +68,7 @@ class HeldFragment:
     full_needed: bool = False  # the next publication must be the full value
     merged_update: str | None = None  # id of the learner's last merged update
     merged_version: Version | None = None  # the version that it was merged into
+    kept_local_at: Version | None = None  # the last version received, despite which it kept its diverged parameters
     num_tokens_applied: int = 0  # the part of `WorkShares.num_tokens` that the learner's parameters include
     num_tokens_in_flight: int = 0  # the part that the version `in_flight` includes
     merged_steps: int = 0  # the inner steps up to which its work is merged

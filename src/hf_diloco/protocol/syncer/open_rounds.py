@@ -30,6 +30,7 @@ from hf_diloco.protocol.messages import (
     Ask,
     Formats,
     KeptCopies,
+    Rebase,
     RoundClosed,
     RoundId,
     Send,
@@ -38,6 +39,7 @@ from hf_diloco.protocol.messages import (
     Version,
 )
 from hf_diloco.protocol.pace import Pace
+from hf_diloco.protocol.syncer.anchors import Anchors
 from hf_diloco.protocol.syncer.copy_pace import can_copy
 from hf_diloco.protocol.syncer.departures import Departures
 from hf_diloco.protocol.syncer.downloads import Downloads
@@ -85,6 +87,7 @@ class MergeRound:
     shares: Shares | None = None
     formats: Formats | None = None  # None if both are `SyncerConfig.wire_format`
     copies: KeptCopies | None = None
+    rebase: Rebase | None = None
 
 
 @dataclass(frozen=True)
@@ -106,6 +109,7 @@ class OpenRound:
     final: bool = False  # the fragment's last round, which waits for all present learners
     answered: dict[int, Request] = field(default_factory=dict)  # by learner; the others are in `Member.requests`
     updates: dict[int, Update] = field(default_factory=dict)  # the accepted ones, by learner
+    diverged_ids: set[int] = field(default_factory=set)  # the learners whose update is a distance
     quorum_at: float | None = None
     closed_at: float | None = None
 
@@ -175,6 +179,7 @@ class OpenRounds:
         self._downloads = downloads
         self._departures = departures
         self._requests = Requests(config, traffic, shares)
+        self._anchors = Anchors(members, current)
         self._queues: dict[int, list[OpenRound]] = {}  # of the fragments that have a round
         self._num_rounds = 0
         # The next three describe the present learners as of the last call of `advance` without a sender.
@@ -377,6 +382,8 @@ class OpenRounds:
         diverged_at = self._shares.diverged_at(member, update, num_steps / interval)
         round.answered[member.learner_id] = request
         round.updates[member.learner_id] = replace(update, diverged_at=diverged_at)
+        if update.diverged_at is not None:
+            round.diverged_ids.add(member.learner_id)
         return AcceptUpdate(stale_anchor, round.id if request.is_late else None, diverged_at)
 
     def update_of(self, learner_id: int, fragment_index: int) -> Update | None:
@@ -399,6 +406,7 @@ class OpenRounds:
     def cancel(self, fragment_index: int) -> list[Send | DiscardRound]:
         """Cancel a fragment's round, even if it is already being merged, and schedule the fragment again."""
         actions: list[Send | DiscardRound] = []
+        self._anchors.forget(fragment_index)
         while fragment_index in self._queues:
             round = self._pop(fragment_index)
             self._due.setdefault(fragment_index, round.outer_step)
@@ -497,6 +505,7 @@ class OpenRounds:
             quorum_seconds=quorum_at - round.opened_at,
             grace_seconds=now - quorum_at,
             copies=self._downloads.kept_copies(round.fragment_index, () if round.final else round.answered, now),
+            rebase=self._anchors.plan(round.fragment_index, round.updates, round.diverged_ids),
         )
 
     def _formats(self, round: OpenRound) -> Formats | None:

@@ -530,7 +530,9 @@ class Rounds:
             held.is_rounded = message.rounding is not None
             member.applied_at = now
             member.last_applied = message.fragment_index
-            if not message.keeps_local:
+            if message.keeps_local:
+                held.kept_local_at = message.version
+            else:
                 held.num_tokens_applied = held.num_tokens_in_flight  # later merges are not in this version
                 if not message.at_step:
                     held.num_tokens_merged = held.num_tokens_applied

@@ -45,6 +45,7 @@ from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.global_model.differences import RecentDifferences
 from hf_diloco.storage.global_model.gate import FragmentGate
 from hf_diloco.storage.global_model.published import PublishedTensors
+from hf_diloco.storage.global_model.replaced import ReplacedVersions
 from hf_diloco.storage.global_model.starting_points import StartingPoint, StartingPoints
 
 logger = logging.getLogger(__name__)
@@ -117,6 +118,7 @@ class GlobalState:
     ) -> None:
         self.copies = HeldCopies(directory, prefers_memory=spares_disk(layout.num_parameters))
         self.starting_points = StartingPoints(directory, layout.num_parameters)
+        self.replaced = ReplacedVersions(directory)
         self.layout = layout
         self.owned = range(layout.num_fragments) if owned is None else owned
         self.remote = frozenset(range(layout.num_fragments)).difference(self.owned)

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
 from torch import Tensor
 
 from hf_diloco.algorithm.codec import Encoded
+from hf_diloco.algorithm.divergence import rebase_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage.global_model.state import GlobalState
+
+logger = logging.getLogger(__name__)
 
 _LARGEST_NORM = 1e18  # squares and outer steps of this size are still far from the fp32 limit of 3e38
 
@@ -78,12 +82,37 @@ class MergeExecutor:
         updates: Mapping[int, str],
         shares: ms.Shares | None = None,
         formats: ms.Formats | None = None,
-    ) -> None:
-        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs."""
+        rebase: ms.Rebase | None = None,
+    ) -> ms.Rebase | None:
+        """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs.
+
+        Returns the part of ``rebase`` that was carried out, which a replay needs.
+        """
         merged = self._sums[round_id].result() if round_id in self._sums else None
         diverged = self._diverged_sums[round_id].result() if round_id in self._diverged_sums else None
+        if rebase is not None and diverged is not None:
+            rebase = self._rebase(fragment_index, diverged, rebase)
+        self._keep_versions(fragment_index, rebase.kept if rebase else ())
         self._state.merge(fragment_index, merged, version, updates, shares, diverged, formats)
         self.discard(round_id)
+        return rebase
+
+    def _rebase(self, index: int, mean_distance: Tensor, rebase: ms.Rebase) -> ms.Rebase:
+        applied = []
+        for version, weight in rebase.weights:
+            earlier = self._state.replaced.load(index, version)
+            if earlier is None:
+                logger.warning("[syncer] A copy of fragment %d is lost, so a model is averaged in inexactly.", index)
+                continue
+            rebase_(mean_distance, earlier, self._state.published[index], weight)
+            applied.append((version, weight))
+        return rebase._replace(weights=tuple(applied))
+
+    def _keep_versions(self, index: int, versions: Collection[ms.Version]) -> None:
+        state = self._state
+        state.replaced.keep_only(index, versions)
+        if state.versions[index] in versions:
+            state.replaced.save(index, state.versions[index], state.published[index])
 
     def discard(self, round_id: ms.RoundId) -> None:
         """Discard any updates accumulated for a round."""

@@ -85,6 +85,7 @@ def round_event(
         arithmetic=report.arithmetic,
         shares=action.shares,
         formats=action.formats,
+        rebase=report.rebase,
     )
 
 
@@ -192,7 +193,7 @@ class Updates:
         collected = self._collected.setdefault(action.round or message.round, _Collected(message.fragment_index))
         collected.bytes_received += arrived.num_bytes
         account = self._ledger.account(learner_id)
-        trained = account.trained_by(message.update_id)
+        trained = max(account.trained_by(message.update_id), message.tokens_trained)
         collected.participants.append(
             participant(
                 learner_id,
@@ -219,7 +220,9 @@ class Updates:
         index = action.fragment_index
         self._collected.setdefault(action.round, _Collected(index))  # the final rounding has no updates
         updates = dict(action.participants)
-        command = sm.Merge(action.round, index, action.version, updates, action.shares, action.formats, action.copies)
+        command = sm.Merge(
+            action.round, index, action.version, updates, action.shares, action.formats, action.copies, action.rebase
+        )
         self._command(index, command)
         return self.poll()
 

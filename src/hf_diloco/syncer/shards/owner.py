@@ -160,9 +160,10 @@ class FragmentOwner:
         self._evict_differences()
         if command.copies is not None:
             self.state.keep_copies(index, command.copies)
+        rebase = None
         if command.updates:
-            self._executor.merge(
-                command.round, index, command.version, command.updates, command.shares, command.formats
+            rebase = self._executor.merge(
+                command.round, index, command.version, command.updates, command.shares, command.formats, command.rebase
             )
         else:
             self.state.round_final(index, command.version, self.state.starting_points.reference(index))
@@ -180,6 +181,7 @@ class FragmentOwner:
             update_seconds=collected.update_seconds,
             disk_seconds=started_at - collected.requested_at + time.monotonic() - merged_at,
             arithmetic=self.state.arithmetic.name,
+            rebase=rebase,
         )
         self._syncing.append(_Syncing(report, merged_at, index, difference, written))
 
