@@ -138,7 +138,7 @@ def test_learner_with_a_slow_link_leaves_returned_data_to_a_quicker_one_that_wai
     run.run(until=140)
     quick, slow = run.syncer.rounds.members.values()
     quick.activity = slow.activity = Activity.OUT_OF_DATA
-    steps_left = partial(run.syncer.rounds.deliveries.steps_left, now=run.now)
+    steps_left = partial(run.syncer.rounds.delivery_times.steps_left, now=run.now)
     assert steps_left(slow) < 1
     assert steps_left(quick) == math.inf
 

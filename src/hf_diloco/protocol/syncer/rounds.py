@@ -26,6 +26,7 @@ from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.crashes import Crashes
 from hf_diloco.protocol.syncer.deliveries import Deliveries
+from hf_diloco.protocol.syncer.delivery_times import DeliveryTimes
 from hf_diloco.protocol.syncer.departures import Departures
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
@@ -142,8 +143,11 @@ class Rounds:
         self._to_publish = set(range(config.num_fragments))  # fragments that some learner may lack
         phase = RunPhase.DRAINING if recovered and recovered.ended else RunPhase.TRAINING
         self._ending = Ending(config, self.members, phase, self.workload)
-        self.deliveries = Deliveries(config, self.members, self.traffic, self.workload)
-        self._standings = Standings(config, self.members, self.traffic, self.deliveries, self._ending, self.workload)
+        self.delivery_times = DeliveryTimes(config, self.members, self.traffic, self.workload)
+        self.deliveries = Deliveries(self.members, self.traffic, self.workload, self.delivery_times)
+        self._standings = Standings(
+            config, self.members, self.traffic, self.delivery_times, self._ending, self.workload
+        )
         self.possible_end = PossibleEnd(self.members, num_epochs)
         self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries, self.possible_end)
         self.hangs = self._standings.hangs
@@ -352,7 +356,7 @@ class Rounds:
             case ms.Probe() if member.steps and not member.upload_meter.is_probing:
                 self._refresh(now)
                 self._just_trains = False
-                self.deliveries.estimate_end(member, now)
+                self.delivery_times.estimate_end(member, now)
             case ms.Alive():
                 member.alive_at = now
             case ms.DataRequest():
@@ -468,7 +472,7 @@ class Rounds:
             member.tokens = message.tokens
             member.throughput.record(message)
             member.transition(Event.STEPS)
-            self.deliveries.record_step(member, now)
+            self.delivery_times.record_step(member, now)
             member.progressed_at = now
         if message.finished:
             if member.activity is Activity.ACTIVE and self.deliveries.precedes_final_rounds(member):

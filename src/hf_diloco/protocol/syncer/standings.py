@@ -1,4 +1,4 @@
-"""Decides whose work counts. The evidence comes from hangs.py, interruptions.py, link_policy.py and deliveries.py.
+"""Decides whose work counts. The evidence is in hangs.py, interruptions.py, link_policy.py and delivery_times.py.
 
 A learner is set aside for its link only if others can take its place. They must be a quorum, and one of them must have
 the same data. Slow links are given up only if one machine that stays is as fast as all of theirs together, so a machine
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Goodbye, Notice, Send
-from hf_diloco.protocol.syncer.deliveries import Deliveries
+from hf_diloco.protocol.syncer.delivery_times import DeliveryTimes
 from hf_diloco.protocol.syncer.ending import MERGING, Ending, RunPhase
 from hf_diloco.protocol.syncer.hangs import Hangs
 from hf_diloco.protocol.syncer.interruptions import Interruptions
@@ -35,7 +35,7 @@ class Standings:
         config: SyncerConfig,
         members: Members,
         traffic: Traffic,
-        deliveries: Deliveries,
+        delivery_times: DeliveryTimes,
         ending: Ending,
         workload: Workload,
     ) -> None:
@@ -44,7 +44,7 @@ class Standings:
         self._config = config
         self._members = members
         self._traffic = traffic
-        self._deliveries = deliveries
+        self._delivery_times = delivery_times
         self._ending = ending
         self._workload = workload
 
@@ -106,7 +106,7 @@ class Standings:
             return Standing.COUNTS if member.standing is Standing.UNSTEADY else member.standing
         if self._has_slow_link(member) and member.throughput.is_settled:
             return Standing.TOO_SLOW
-        return Standing.TOO_LATE if self._deliveries.is_too_late(member, now) else Standing.COUNTS
+        return Standing.TOO_LATE if self._delivery_times.is_too_late(member, now) else Standing.COUNTS
 
     def _is_decided(self, member: Member) -> bool:
         """Return whether a learner has no more training ahead, for which it could be set aside or taken back."""

@@ -233,7 +233,7 @@ class SharedProgress:
         member, now = self._rounds.members[learner_id], time.monotonic()
         max_steps = math.inf
         if isinstance(report, ms.DataRequest) and self._run_spec.length.unit is Unit.EPOCHS:
-            max_steps = self._rounds.deliveries.steps_left(member, now)
+            max_steps = self._rounds.delivery_times.steps_left(member, now)
         report = self._data.take(learner_id, report, self._rounds, now, max_steps)
         self._measure.count(now, learner_id)
         self._announce(now)
