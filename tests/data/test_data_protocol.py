@@ -198,6 +198,27 @@ def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
     assert "Learner 1 has a different training set than learner 0" in world.warnings[0]
 
 
+@pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
+@pytest.mark.parametrize("num_steps", [22, 23, 24])
+def test_run_does_not_wait_for_an_only_reader_whose_loop_has_ended(on_arrival, num_steps):
+    world = make_world(size=100, num_epochs=1, speeds=(0.25,), on_arrival=on_arrival)
+    world.start(1, 0.5, dataset="other")
+    site = world.learners[1]
+
+    def has_ended():
+        if len(site.batches) < num_steps:
+            return False
+        for message in [ms.Alive(), *site.progress.final_messages()]:
+            site.send(message)
+        return True
+
+    site.has_ended = has_ended
+    world.run(until=30)
+    assert world.rounds.phase == "finished"
+    if on_arrival == "carry":
+        assert [dataset.num_trained for dataset in world.data.coverage()] == [100, num_steps * BATCH]
+
+
 def test_only_reader_gets_an_hour_from_the_resume_of_the_run():
     world = make_world(size=100, num_epochs=1, speeds=(0.25,))
     world.start(1, 0.5, dataset="other")

@@ -29,8 +29,8 @@ def test_runs_survive_random_faults_and_a_seed_repeats_its_schedule():
 
 @pytest.mark.long
 def test_seeds_repeat_their_schedules_after_many_others():
-    passed = simulate("0:21", "5000373", "8000015", "8000278", "9000128", "0:3")
-    assert len(passed) == 28
+    passed = simulate("0:21", "5000373", "8000015", "8000278", "9000128", "9000294", "0:3")
+    assert len(passed) == 29
     assert passed[-3:] == passed[:3]
 
 

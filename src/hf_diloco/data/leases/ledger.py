@@ -9,7 +9,7 @@ depends on the number of learners, failures and files, not on the number of exam
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain
 
@@ -282,8 +282,9 @@ class DataLedger:
             if not data.unread((0, data.spec.limit)):
                 continue
             readers = self._active(name)
-            if not readers:
+            if _have_finished(readers, members):
                 yield from self._waits_for_return(data, members)
+                continue
             waiter = next((member for member in members.resting if member.learner_id in readers), None)
             for member in filter(None, map(members.get, readers)):
                 reader = readers[member.learner_id]
@@ -481,7 +482,8 @@ class DataLedger:
             return False
         if not data.unread((0, data.spec.limit)):
             return True
-        if readers := self._active(data.spec.dataset):
+        readers = self._active(data.spec.dataset)
+        if not _have_finished(readers, members):
             return not any(map(self._has_work, readers))
         return all(now >= wait.until for wait in self._waits_for_return(data, members))
 
@@ -495,6 +497,11 @@ class DataLedger:
             elif member.connection in LINKED and member.activity not in FINISHED:
                 # It hangs, and its launcher has yet to kill and restart it.
                 yield Wait(member.learner_id, WaitReason.ONLY_READER, member.heard_at + seconds)
+
+
+def _have_finished(learner_ids: Iterable[int], members: Mapping[int, Member]) -> bool:
+    """Return whether none of these learners trains again. The final merges collect the steps that they still hold."""
+    return all(who in members and members[who].activity in FINISHED for who in learner_ids)
 
 
 def _new_dataset(spec: DataSpec) -> DatasetState:
