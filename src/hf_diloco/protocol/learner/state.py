@@ -553,7 +553,9 @@ class LearnerState:
         message, self._next_schedule = self._next_schedule, None
         if message is None:
             return None
-        schedule = message.schedule.after(self.counters.steps + num_new_steps - message.at_step)
+        # Until its first report, the syncer takes a process to be at step 0, even if it continues a checkpoint's count.
+        at_step = max(message.at_step, self.continued.trained.steps if self.continued else 0)
+        schedule = message.schedule.after(self.counters.steps + num_new_steps - at_step)
         if schedule.steps_set_back > self.clock.steps_set_back:  # not behind a merge that it has applied
             merged_at = [fragment.version.outer_step for fragment in self.fragments if fragment.version]
             self._min_global_step = max([self._min_global_step, *merged_at])
