@@ -75,7 +75,10 @@ def _explained_seconds(pair: Pair) -> Iterable[tuple[str, float]]:
     for learner_id, machine in enumerate(job.machines):
         if _spared_at(outcome, learner_id) <= gone_at:
             seconds = min(_seconds_of(waits_for_the_rest, since=pair.without.seconds), _round_trip_seconds(machine))
-            seconds += _num_discarded(outcome, learner_id, DiscardReason.SLOW_LINK) / job.examples_per_second
+            # A learner that stays set aside takes no part in repeating its work.
+            idle_rate = machine.examples_per_second if len(job.machines) > 1 and not outcome.merged[learner_id] else 0
+            num_discarded = _num_discarded(outcome, learner_id, DiscardReason.SLOW_LINK)
+            seconds += num_discarded / (job.examples_per_second - idle_rate)
             yield "the others had left the rest to it", repeat_seconds + seconds
     waited_seconds = _seconds_of(_waits(outcome, extra_id, set(WaitReason)), since=extra.incident.at_seconds)
     if extra.incident.kind != "quit":

@@ -160,10 +160,18 @@ class _FinishedRun:
         spent_at = steps[: math.ceil(self._run.budget / BATCH_SIZE)][-1].at
         return sum(len(step.examples) for step in first_steps if step.began_at >= spent_at)
 
+    def _num_padded_examples(self) -> int:
+        """Count what the short last steps of a recipe's epochs lack, as they would on one machine."""
+        run, scenario = self._run, self._world.scenario
+        if "total_tokens" in run.options or scenario.data != "table":
+            return 0
+        num_lacking = -scenario.num_examples % (run.options["recipe_learners"] * BATCH_SIZE)
+        return num_lacking * (run.budget // (scenario.num_examples + num_lacking))
+
     def _check_budget(self) -> None:
         """Check that a run by tokens misses its length only by steps that were lost, or that it heard of too late."""
         run, merged = self._run, self._status.tokens.merged
-        budget = run.budget
+        budget, num_padded = run.budget, self._num_padded_examples()
         if applies(Check.BUDGET, not self._continues_lost_run and not self._was_ended_by_its_users()):
             scenario = self._world.scenario
             step_tokens = len(self._status.learners) * BATCH_SIZE
@@ -173,12 +181,12 @@ class _FinishedRun:
             most = budget + num_late_steps * step_tokens + unheard + self._unavoidable_tokens()
             expect(merged <= most, f"budget: exceeded with {merged} of {budget} tokens, {unheard} cut off")
             missing = self._tokens_missing(self._marks_too_late_to_repeat())
-            least = budget - max(step_tokens / 2, NEGLIGIBLE_SHARE * budget) - missing
+            least = budget - num_padded - max(step_tokens / 2, NEGLIGIBLE_SHARE * budget) - missing
             expect(merged >= least, f"budget: missed with {merged} of {budget} tokens, {missing:g} lost")
         if "total_tokens" not in run.options:
             # A recipe counts the steps of the checkpoint from which the run began.
             merged += budget * latest_run(run.directory).run_spec.recipe.first_step / run.job.num_steps
-        if merged < 0.95 * budget and "Trained on" in self._summary:
+        if merged + num_padded < 0.95 * budget and "Trained on" in self._summary:
             expect("ended before the last step" in self._summary, f"budget: the summary hides {merged} of {budget}")
 
     def _marks_too_late_to_repeat(self) -> set[int]:

@@ -15,6 +15,7 @@ from torch import Tensor
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.links.inbox import LentReceived
 from hf_diloco.protocol.messages import Message
+from simulation.disk import disk
 from simulation.scheduler import Process, current_process, scheduler
 from simulation.threads import Queue
 
@@ -55,11 +56,12 @@ class Network:
                     connection.ends[0].process.disturb(max(seconds, listener.timeout_seconds))
 
     def is_heard(self, learner: Process) -> bool:
-        """Return whether a learner has a working connection to a coordinator that is not frozen."""
+        """Return whether a learner has a working connection to a coordinator that is not frozen or stalled."""
         return any(
             connection.ends[0].process is learner and not connection.is_severed
             for listener in self.listeners.values()
             if listener.process.name.endswith("/syncer") and listener.process.frozen_until <= scheduler.now
+            if disk.full_until.get(listener.process.name, 0.0) <= scheduler.now
             for connection in listener.accepted.values()
         )
 

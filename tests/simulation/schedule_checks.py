@@ -65,6 +65,10 @@ def _check_positions_by_work(world: World) -> None:
     tolerance = lag_steps(world) * len(world.main.learners) / len(world.steps)
     reached = 0.0
     num_trained, num_examples = 0, sum(len(step.examples) for step in world.steps)
+    if world.scenario.num_epochs and "eval_every" in world.scenario.settings:
+        # The schedule goes back by the examples that others repeat because an evaluation has held them for too long.
+        num_repeated = sum(dataset.num_repeated for dataset in world.main.status().coverage)
+        tolerance += num_repeated / (num_examples - num_repeated)
     for step in sorted(world.steps, key=lambda step: step.began_at):
         position = step.rates.position
         expect(position >= reached - tolerance, f"schedule: {step} follows one at {reached:.2f}")

@@ -92,7 +92,7 @@ def _operate_with_faults(world: World) -> None:
 
 
 def _wait_for_end(world: World) -> bool:
-    """Return whether all runs end. One that was extended gives an hour to a site that the user has not restarted."""
+    """Return whether all runs end. One that was resumed gives an hour to a site that the user has not restarted."""
 
     def have_ended() -> bool:
         return all(run.syncer.is_done for run in world.runs)
@@ -102,7 +102,8 @@ def _wait_for_end(world: World) -> bool:
         return True
     departed = {script.learner_id for script in run.learners.values() if script.leaves}
     awaits_site = any(wait.reason == "only_reader" and wait.learner_id in departed for wait in run.status().waits)
-    return "extend" in run.faults and awaits_site and world.wait_until(have_ended, RETURN_SECONDS / step_seconds)
+    was_resumed = run.has_had("extend", "stop_run")
+    return was_resumed and awaits_site and world.wait_until(have_ended, RETURN_SECONDS / step_seconds)
 
 
 def _inject_faults(world: World) -> None:
