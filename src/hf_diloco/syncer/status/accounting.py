@@ -102,7 +102,6 @@ class Account:
         lost_before = self.tokens_lost
         if saved := hello.saved_work:
             self.count_trained(saved.incarnation, saved.trained.tokens)
-            self._count_trained_examples(saved.incarnation, saved.trained.examples)
         if hello.continues_checkpoint and (earlier := self.phase_seconds.pop(hello.incarnation, None)):
             self.phase_seconds[f"{hello.incarnation}/{len(self.phase_seconds)}"] = earlier  # its timer starts again
         self.host = hello.host
@@ -149,12 +148,9 @@ class Account:
         self.paused_seconds = progress.paused_seconds
         self.loss = self.loss if progress.loss is None else progress.loss
 
-    def _count_trained_examples(self, process: str, num_examples: int) -> None:
-        self.trained_examples[process] = max(self.trained_examples.get(process, 0), num_examples)
-
     def _count_examples(self, progress: Progress) -> None:
         process = self.incarnation
-        self._count_trained_examples(process, progress.examples)
+        self.trained_examples[process] = max(self.trained_examples.get(process, 0), progress.examples)
         num_missing = math.floor(progress.examples_accounted - self.merged_examples.get(process, 0.0))
         num_dropped = max(progress.examples_overwritten, num_missing)
         if num_dropped > self.dropped_examples.get(process, 0):
