@@ -9,6 +9,8 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion
 from hf_diloco.protocol.learner.state import LearnerState, OperationKind
 from hf_diloco.protocol.pace import Clock
+from hf_diloco.protocol.saved_work import SavedFragment, SavedWork, SentWork, Work
+from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
 
@@ -61,3 +63,15 @@ def test_request_for_the_initial_values_ends_with_its_connection(state):
     state.handle(ms.SendValues(), 0.0)
     reconnect(state)
     assert planned(state) == []
+
+
+def test_steps_of_a_checkpoint_are_not_added_to_the_progress_again():
+    fragments = (SavedFragment(Work(), SentWork(), diverged_at=0),) * WELCOME.num_fragments
+    saved = SavedWork("a", WELCOME.run_key, 10, Work(10, 20, 20), 0.0, 1.0, fragments)
+    state = LearnerState(0, replace(make_hello("b"), saved_work=saved), Clock())
+    state.link_up()
+    state.handle(WELCOME, 0.0)
+    state.handle(ms.CheckpointAhead(accounted=(Work(),) * WELCOME.num_fragments), 0.0)
+    state.handle(ms.SetSchedule(schedule=Schedule(progress=0.25, progress_per_step=0.025), at_step=0), 0.0)
+    assert state.counters.steps == 10
+    assert state.plan_schedule(0).progress == 0.25
