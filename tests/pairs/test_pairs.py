@@ -177,6 +177,14 @@ def test_late_machine_does_not_discard_the_steps_of_all_earlier_ones():
 
 
 @pytest.mark.long
+def test_restarted_machine_replaces_a_very_slow_link_if_another_has_kept_up_with_that():
+    job, extra = draw_pair(24047)
+    outcome = run_job(job.with_machine(extra))
+    assert outcome.merged[:2] == [0, outcome.trained[1]], str(outcome)
+    assert outcome.seconds < 1000, str(outcome)
+
+
+@pytest.mark.long
 def test_fast_machine_does_not_stand_by_for_one_whose_clock_is_behind():
     pair = run_pair(*draw_pair(8272))
     assert pair.with_extra.trained[1] >= 0.98 * pair.job.length, str(pair)
