@@ -177,11 +177,11 @@ def test_late_machine_does_not_discard_the_steps_of_all_earlier_ones():
 
 
 @pytest.mark.long
-def test_restarted_machine_replaces_a_very_slow_link_if_another_has_kept_up_with_that():
+def test_restarted_machine_joins_quickly_and_replaces_a_very_slow_link():
     job, extra = draw_pair(24047)
     outcome = run_job(job.with_machine(extra))
-    assert outcome.merged[:2] == [0, outcome.trained[1]], str(outcome)
-    assert outcome.seconds < 1000, str(outcome)
+    assert outcome.merged[0] == 0, str(outcome)
+    assert outcome.seconds < 800, str(outcome)
 
 
 @pytest.mark.long

@@ -78,7 +78,9 @@ class Downloads:
             exact = replace(exact, is_kept=True)
         if held.accepts_difference(previous) and self._keeps_up(member, index) and not is_final:
             return exact
-        if not self._traffic.has_slow_download(member):
+        # A joining learner is idle until it has all fragments, so it does not switch to exact ones halfway.
+        joins_rounded = not member.healed and not is_final and any(one.is_rounded for one in member.fragments)
+        if not (joins_rounded or self._traffic.has_slow_download(member)):
             return exact
         if not is_final and not self._traffic.is_download_free(member):
             return None
