@@ -61,7 +61,9 @@ class Normalized(LlamaForCausalLM):
 def main() -> None:
     learner, shards = os.environ["HF_DILOCO_LEARNER_ID"], os.environ["HF_DILOCO_NUM_SHARDS"]
     arguments, world = " ".join(sys.argv[1:]), os.environ.get("WORLD_SIZE", "1")
-    print(f"arguments {arguments} of learner {learner} of {shards}, world size {world}", flush=True)
+    # The ranks share an unbuffered log, to which `print` would write the text and the newline separately.
+    sys.stdout.write(f"arguments {arguments} of learner {learner} of {shards}, world size {world}\n")
+    sys.stdout.flush()
     torch.manual_seed(0)
     is_other = "--other-model-at" in sys.argv and sys.argv[sys.argv.index("--other-model-at") + 1] == learner
     config = LlamaConfig(
