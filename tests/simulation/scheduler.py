@@ -77,6 +77,11 @@ class Scheduler:
         self._timers: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._numbers = itertools.count()
         self._root = getcurrent()
+        self.restart_count()
+
+    def restart_count(self) -> None:
+        """Count the thread switches from zero, so that a long, intended wait is not taken for a busy loop."""
+        self._num_switches = 0
 
     def note(self, text: str, *, is_detail: bool = False) -> None:
         self.log.append((self.now, is_detail, text))
@@ -128,7 +133,8 @@ class Scheduler:
 
     def run(self, main: Process) -> None:
         """Advance the time until ``main`` exits or a problem is found."""
-        for _ in range(_MAX_SWITCHES):
+        while self._num_switches < _MAX_SWITCHES:
+            self._num_switches += 1
             if not main.is_alive or self.problems:
                 return
             if not self._timers:

@@ -28,6 +28,7 @@ from simulation.threads import Thread
 from simulation.world import World
 
 _PATIENCE_STEPS, _PATIENCE_SECONDS = 600, 1000.0  # for the end of a run after its last fault
+_NUM_PARTS_OF_HOUR = 4  # so that no part is longer than the patience above
 
 
 class Outcome(NamedTuple):
@@ -102,8 +103,12 @@ def _wait_for_end(world: World) -> bool:
         return True
     departed = {script.learner_id for script in run.learners.values() if script.leaves}
     awaits_site = any(wait.reason == "only_reader" and wait.learner_id in departed for wait in run.status().waits)
-    was_resumed = run.has_had("extend", "stop_run")
-    return was_resumed and awaits_site and world.wait_until(have_ended, RETURN_SECONDS / step_seconds)
+    if not (awaits_site and run.has_had("extend", "stop_run")):
+        return False
+    for _ in range(_NUM_PARTS_OF_HOUR):
+        scheduler.restart_count()
+        world.wait_until(have_ended, RETURN_SECONDS / _NUM_PARTS_OF_HOUR / step_seconds)
+    return have_ended()
 
 
 def _inject_faults(world: World) -> None:

@@ -51,3 +51,9 @@ def test_no_ending_harms_the_model():
 def test_model_that_returns_with_fewer_steps_does_not_raise_the_final_loss():
     if "a model with fewer steps was averaged in" in output_of("30323", "30943"):
         pytest.xfail("docs/algorithm.md: a model that returns with fewer steps can still raise the final loss slightly")
+
+
+@pytest.mark.long
+@pytest.mark.extended
+def test_resumed_run_ends_after_an_hour_without_a_site():
+    assert len(simulate("10000230")) == 1
