@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from hf_diloco.algorithm.codec import Encoded
+from hf_diloco.algorithm.codec import Encoded, slabs
 from hf_diloco.algorithm.divergence import rebase_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
@@ -104,7 +104,9 @@ class MergeExecutor:
             if earlier is None:
                 logger.warning("[syncer] A copy of fragment %d is lost, so a model is averaged in inexactly.", index)
                 continue
-            rebase_(mean_distance, earlier, self._state.published[index], weight)
+            current = self._state.published[index]
+            for distance, old, new in zip(slabs(mean_distance), slabs(earlier), slabs(current), strict=True):
+                rebase_(distance, old, new, weight)
             applied.append((version, weight))
         return rebase._replace(weights=tuple(applied))
 
