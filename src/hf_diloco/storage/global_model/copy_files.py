@@ -34,7 +34,7 @@ def write_copy(path: Path, value: Tensor, **metadata: str) -> None:
         path.unlink(missing_ok=True)
         save_file({"value": value}, path, metadata={**metadata, "digest": digest(value)})
     except (OSError, SafetensorError) as error:
-        logger.warning("[syncer] %s cannot be written, so slow links have to download more: %s", path, error)
+        logger.warning("[syncer] %s cannot be written, so the run continues without this copy: %s", path, error)
         with contextlib.suppress(OSError):
             path.unlink()
 

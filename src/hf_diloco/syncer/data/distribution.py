@@ -242,8 +242,8 @@ class Distribution:
             repeats = "" if self._run_spec.num_epochs else ", while other examples were trained on more than once"
             self._tape.warn(
                 f"{sum(one.num_unread or 0 for one in unread):,} examples of learners {learner_ids} were left unread"
-                f"{repeats}. To cover all data, give every learner the whole dataset, set the length in epochs, and "
-                "keep at least one learner running to the end.",
+                f"{repeats}. To cover all data, set the length in epochs, and keep at least one learner of each "
+                "dataset running to the end.",
                 learner_ids,
             )
 
