@@ -89,7 +89,9 @@ class SharedProgress:
             adaptation = admission.adaptation
             lr_scale = self._run_spec.config.lr_scale
             warnings = [difference_warning(learner_id, difference, lr_scale) for difference in admission.differences]
-        is_first = hello.incarnation == self._run_spec.hello.incarnation and not hello.continues_checkpoint
+        first = self._run_spec.hello
+        # A process that continues the first one's checkpoint has the same id, but has resumed at a later step.
+        is_first = hello.incarnation == first.incarnation and hello.resumed_at == first.resumed_at
         if is_first and hello.resumed_at and self._run_spec.config.total_tokens:
             warnings.append(
                 f"The run begins from a checkpoint of step {hello.resumed_at:,}, but --total-tokens counts from 0, so "
