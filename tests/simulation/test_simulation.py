@@ -40,6 +40,15 @@ def test_many_runs_survive_random_faults_and_every_check_applies():
 
 
 @pytest.mark.long
+def test_rejected_steps_of_an_outage_are_trained_again():
+    output = output_of("11000498", "--logs")
+    assert "brings unmerged steps from its checkpoint" in output
+    assert "it contains NaN" in output
+    assert "ended before the last step" not in output
+    assert "the learning rate schedule starts again" not in output
+
+
+@pytest.mark.long
 def test_no_ending_harms_the_model():
     output = output_of("endings")
     assert "0 of 21 seeds failed" in output

@@ -109,7 +109,9 @@ class Deliveries:
             return member.settled_steps < member.steps
         is_training = member.activity is Activity.ACTIVE and member.present(now)
         may_be_slow = self._traffic.upload_seconds(member) > 0 or member.upload_meter.is_probing
-        return may_be_slow and (is_training or member.num_undelivered > 0)
+        # The steps of an outage may be a large part of the run, and the syncer may yet reject them.
+        has_backlog = member.settled_steps < member.steps_at_return
+        return (may_be_slow or has_backlog) and (is_training or member.num_undelivered > 0)
 
 
 def _stop(member: Member) -> Send:

@@ -128,6 +128,7 @@ class Member:
     requests: dict[int, Request] = field(default_factory=dict)  # by fragment, oldest first
     asked_ahead: set[int] = field(default_factory=set)  # the fragments of its current pass over the model
     kept_up_to: float = -math.inf  # the `link_seconds_per_byte` up to which it is not set aside as too slow
+    steps_at_return: float = 0  # its inner steps when it last came back with work; infinite until it reports them
     first_global_step: int | None = None  # at which its process began to train
     quickest_at_step: int = 0  # its latest inner step during which no learner with a quicker link worked
     delivery_seconds: float = 0.0  # for an update of every fragment, as estimated at its latest step

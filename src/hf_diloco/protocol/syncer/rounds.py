@@ -410,6 +410,7 @@ class Rounds:
         self.supplier.introduce(learner_id, hello)
         member.transition(Event.CONNECTS)
         member.linked_at = now
+        member.steps_at_return = math.inf if hello.global_step > 0 or hello.continues_checkpoint else 0
         member.last_applied = None
         member.awaited_until = -math.inf
         self._standings.record_hello(member, now)
@@ -463,6 +464,7 @@ class Rounds:
         if member.connection not in LINKED:
             return
         member.global_step = max(member.global_step, message.global_step)
+        member.steps_at_return = min(member.steps_at_return, message.steps)
         if message.step_seconds > 0:
             member.step_seconds = message.step_seconds
         if 0 <= message.copies_per_step <= len(self.current):
