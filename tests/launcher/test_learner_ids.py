@@ -66,6 +66,13 @@ def test_identity_is_reused_only_after_release(tmp_path):
             assert third == second
 
 
+def test_commands_keep_their_identities_in_any_order(tmp_path):
+    with hold_identity(tmp_path, ["a.py"]) as first, hold_identity(tmp_path, ["b.py"]) as second:
+        pass
+    with hold_identity(tmp_path, ["b.py"]) as repeated, hold_identity(tmp_path, ["a.py", "--new"]) as edited:
+        assert (edited, repeated) == (first, second)
+
+
 def test_state_directory_survives_an_upgrade_and_a_token_rotation(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     named_by_token = default_state_dir("", "old secret")

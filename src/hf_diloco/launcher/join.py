@@ -11,7 +11,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from hf_diloco.config import DiLoCoPlugin
@@ -129,7 +129,9 @@ class JoinedLearner:
         with contextlib.ExitStack() as stack:
             try:
                 state_dir.mkdir(parents=True, exist_ok=True)
-                owner = stack.enter_context(hold_identity(state_dir)) if self._learner_id is None else "manual"
+                owner = "manual"
+                if self._learner_id is None:
+                    owner = stack.enter_context(hold_identity(state_dir, self._script))
             except OSError as error:
                 raise DiLoCoError(
                     f"Cannot use {state_dir}: {error}. Set --state-dir to a writable directory on a file system that "
@@ -281,14 +283,22 @@ def default_state_dir(run_id: str, secret: str) -> Path:
 
 
 @contextlib.contextmanager
-def hold_identity(state_dir: Path) -> Iterator[str]:
-    """Lock the first unused identity file for this host, and yield the random name stored in it.
+def hold_identity(state_dir: Path, command: Sequence[str] = ()) -> Iterator[str]:
+    """Lock an unused identity file for this host, and yield the random name stored in it.
 
     The syncer assigns learner ids by this name. The lock ensures that concurrent learners use different names, while a
-    learner that replaces an exited one reuses its name, and therefore its learner id and checkpoints.
+    learner that replaces an exited one reuses its name, and therefore its learner id and checkpoints. A name that
+    was last used with the same ``command`` is preferred, because commands may differ in their output directory.
     """
     host = socket.gethostname()  # on a shared file system, locks may be local to each host
-    for slot in itertools.count():
+    digest = hashlib.sha256(ascii(list(command)).encode()).digest()
+
+    def last_command(slot: int) -> Path:
+        return state_dir / f"command-{host}-{slot}"
+
+    used = itertools.takewhile(lambda slot: last_command(slot).exists(), itertools.count())
+    preferred = [slot for slot in used if last_command(slot).read_bytes() == digest]
+    for slot in itertools.chain(preferred, itertools.count()):
         with (state_dir / f"identity-{host}-{slot}").open("a+", encoding="utf-8", errors="replace") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -299,5 +309,7 @@ def hold_identity(state_dir: Path) -> Iterator[str]:
                 name = f"{host}-{secrets.token_hex(8)}"
                 file.write(name)
                 file.flush()
+            with contextlib.suppress(OSError):  # a full disk must not prevent a restart
+                last_command(slot).write_bytes(digest)
             yield name
             return
