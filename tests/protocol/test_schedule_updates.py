@@ -1,9 +1,12 @@
 """Tests for when the syncer sends a new schedule, and for when a learner that has finished ends the run."""
 
+from dataclasses import replace
+
 import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied
+from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
@@ -42,6 +45,17 @@ def apply(schedules, progress=0.0):
     assert schedules.review(0, at(progress), 0.0) is None, "one is in flight"
     schedules.acknowledge(0, ScheduleApplied(schedule=message.schedule, at_step=message.at_step))
     return message.schedule
+
+
+@pytest.mark.parametrize(("seconds", "other_steps", "expected"), [(9, 0, 0.9), (11, 0, 0.4), (9, 1, 0.4)])
+def test_schedule_of_a_checkpoint_holds_while_others_may_bring_theirs(seconds, other_steps, expected):
+    members, schedules = start(link_timeout_seconds=10)
+    add_learners(members, 1)
+    members[1] = Member(1, "b", [], steps=other_steps)
+    hello = replace(HELLO, saved_work=SavedWork(HELLO.incarnation, "", 1, Work(), 0.0, 1.0))
+    first = schedules.join(0, hello, Schedule(), Schedule(progress=0.9))
+    schedules.acknowledge(0, ScheduleApplied(schedule=first.schedule, at_step=1))
+    assert schedules.review(0, at(0.4), seconds).schedule.progress == expected
 
 
 def test_weight_decay_follows_the_working_learners():

@@ -132,6 +132,28 @@ def test_run_waits_for_the_checkpoints_of_all_learners_and_averages_them(world):
     torch.testing.assert_close(parameters(world.models[0]), (parameters(models[0]) + parameters(models[1])) / 2)
 
 
+def test_schedule_continues_from_a_checkpoint_of_an_outage(tmp_path):
+    total_tokens = 1_000_000
+    world = RestartWorld(tmp_path, num_fragments=2, sync_every=4, wire_format="fp32", total_tokens=total_tokens)
+    try:
+        model = make_model()
+        learner = join(world, model)
+        state = learner._exchange.progress
+        wait_until(lambda: learner.step(tokens=TOKENS) and state.schedule.progress_per_step, "the run's speed")
+        kill_syncer(world, learner)
+        train(learner, model)
+        record = learner.work_record()
+        learner.close()
+        world.restart_syncer()
+        resumed = join(world, copy.deepcopy(model), record)
+        progress = resumed._exchange.progress.schedule.progress
+        resumed.close()
+        assert progress * total_tokens == pytest.approx(state.counters.tokens, abs=TOKENS)
+    finally:
+        world.syncer.stop()
+        world.join()
+
+
 @pytest.mark.parametrize(
     ("last_update_id", "num_steps"), [("", 2), ("other/3.1", 2), ("own/1.9", 2), ("own/1.10", 5), ("own/2.1", 9)]
 )

@@ -53,6 +53,7 @@ class SavedWork(NamedTuple):
     fragments: tuple[SavedFragment, ...] = ()  # empty unless the model holds these steps and may be merged
     num_data_records: int = 0
     examples_overwritten: float = 0.0
+    progress: float = 0.0  # of its schedule, which includes what the others are expected to have trained
 
     def accounted(self, fragment_index: int, last_update_id: str) -> Work:
         """Return the work that must not be merged into a fragment again, given the learner's last update in it."""

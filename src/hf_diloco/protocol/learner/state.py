@@ -255,6 +255,7 @@ class LearnerState:
         is_cut_off = has_diverged or not self.link.is_up or self.suspended_until is not None
         keeps_steps = self.stage is not Stage.RELEASED and self._reset is _Reset.NONE
         is_mergeable = is_cut_off and keeps_steps and self.unmerged_steps()
+        schedule, at_step = self._hello.schedule or (Schedule(), 0)
         return SavedWork(
             incarnation=self._incarnation,
             run_key=self.welcome.run_key,
@@ -264,6 +265,7 @@ class LearnerState:
             examples_overwritten=self.counters.examples_overwritten,
             step_seconds=self.counters.timer.step_seconds,
             fragments=tuple(fragment.saved() for fragment in self.fragments) if is_mergeable else (),
+            progress=schedule.after(self.counters.steps - at_step).progress,
         )
 
     # Connection and messages

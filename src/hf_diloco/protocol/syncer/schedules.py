@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Instruction
+from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.recipe import Recipe
 
@@ -23,6 +23,7 @@ class _Learner:
     held: Schedule
     held_at_step: int
     has_reconnected: bool
+    continues_checkpoint: bool
     is_in_flight: bool = False
 
 
@@ -43,7 +44,8 @@ class Schedules:
         """Register a connection, and return the schedule to send before the learner's next step, if it needs one."""
         held, at_step = hello.schedule or (Schedule(decay_factor=self._config.weight_decay_factor), 0)
         adaptation = adaptation._replace(steps_set_back=held.steps_set_back)
-        learner = self._learners[learner_id] = _Learner(adaptation, held, at_step, hello.schedule is not None)
+        learner = _Learner(adaptation, held, at_step, hello.schedule is not None, hello.continues_checkpoint)
+        self._learners[learner_id] = learner
         # Only its next report tells which of its steps the progress refers to. A learner that extrapolates correctly
         # still holds the schedule of its step 0, however many it has taken since.
         may_have_trained = at_step or (hello.schedule is not None and hello.global_step)
@@ -85,7 +87,9 @@ class Schedules:
         awaits_reports = self._members.awaits_reports
         if run.progress < held.progress and awaits_reports and learner.has_reconnected:
             run, is_waiting = held, False
-        elif run.progress < held.progress and (awaits_reports or self._may_train_offline()):
+        elif run.progress < held.progress and (
+            awaits_reports or self._may_train_offline() or self._may_bring_checkpoints(member, now)
+        ):
             run, is_waiting = run._replace(progress=held.progress), False
         wanted = self._wanted(learner_id, run)
         if held.stands_by and wanted.stands_by:
@@ -96,6 +100,14 @@ class Schedules:
         """Return whether an absent learner may still be training. One that has delivered all its steps has stopped."""
         absent = (self._members[learner_id] for learner_id in self._members.returning)
         return any(not member.steps or member.settled_steps < member.steps for member in absent)
+
+    def _may_bring_checkpoints(self, first: Member, now: float) -> bool:
+        """Return whether others may be about to return from the outage whose steps a learner has just brought."""
+        has_just_returned = now <= first.linked_at + self._config.link_timeout_seconds
+        if not (has_just_returned and self._learners[first.learner_id].continues_checkpoint):
+            return False
+        others = (one for one in self._members.values() if one is not first and one.connection is not Connection.LEFT)
+        return any(not other.steps or other.connection is Connection.ABSENT for other in others)
 
     def take_paused(self, progress: float, now: float) -> list[Member]:
         """Return the learners that need to be told the run's progress, because they send no reports to answer."""

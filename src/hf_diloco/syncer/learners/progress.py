@@ -117,6 +117,10 @@ class SharedProgress:
         self._measure.drift.forget(learner_id)
         self._measure.count(now)
         position = self._measure.position(None)
+        saved = hello.saved_work if hello.continues_checkpoint else None
+        were_all_cut_off = not self._has_run_gone_on_without(learner_id, now)
+        if saved is not None and saved.run_key == run_key and were_all_cut_off and saved.progress > position.progress:
+            position = position._replace(progress=saved.progress).with_step_left()
         self._send(learner_id, self._schedules.join(learner_id, hello, adaptation, position))
         self._check_apart(learner_id, hello, now)
 
@@ -128,17 +132,20 @@ class SharedProgress:
             self._tape.warn(warning, [learner_id])
             self._links.send([learner_id], ms.Notice(text=warning))
 
+    def _has_run_gone_on_without(self, learner_id: int, now: float) -> bool:
+        others = [one for one in self._rounds.members.working if one.steps and one.learner_id != learner_id]
+        have_continued = any(now > other.linked_at + self._run_spec.config.link_timeout_seconds for other in others)
+        return have_continued or learner_id in self._missed_stop
+
     def _check_apart(self, learner_id: int, hello: ms.Hello, now: float) -> None:
         config, members = self._run_spec.config, self._rounds.members
         self._reported.pop(learner_id, None)
         if not (hello.global_step or hello.continues_checkpoint):
             self._reported[learner_id] = Work()
-        others = [one for one in self._rounds.members.working if one.steps and one.learner_id != learner_id]
-        have_continued = any(now > other.linked_at + config.link_timeout_seconds for other in others)
         own_step = (
             hello.saved_work.global_step if hello.saved_work and hello.continues_checkpoint else hello.global_step
         )
-        if not own_step or not (have_continued or learner_id in self._missed_stop):
+        if not own_step or not self._has_run_gone_on_without(learner_id, now):
             return
         self._apart.add(learner_id)
         # With a quorum above 1, the fastest learners are always ahead of the outer step.
