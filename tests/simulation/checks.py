@@ -346,8 +346,9 @@ class _FinishedRun:
                 expect(num_missing <= row.tokens_lost + 1, f"saved steps: {num_missing:g} tokens are missing: {row}")
         discarding = {f"{run.name}/learner-{row.learner_id}" for row in rows.values() if row.tokens_overwritten}
         names = {mark: scheduler.processes[self._world.steps[mark].pid].name for mark in run.safe_marks}
-        leaving = {service.name for service, script in run.learners.items() if script.leaves}
-        safe_marks = {mark for mark, name in names.items() if name not in discarding | leaving}
+        # A branch may have trained at the same time.
+        staying = {service.name for service, script in run.learners.items() if not script.leaves}
+        safe_marks = {mark for mark, name in names.items() if name in staying - discarding}
         is_sound = (
             set(run.faults) <= HARMLESS | {"restart_in_outage", "leave"} and not self._world.scenario.has_bad_data
         )
