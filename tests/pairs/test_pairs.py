@@ -158,6 +158,7 @@ ENDINGS = {
     "a model is not discarded in favor of its own earlier state": 17072,
     "a late machine does not discard the steps that one took beside a much slower one": 18137,
     "nobody stands by for work on a link that is still being measured": 20048,
+    "the end does not wait for a slow machine whose examples were repeated": 27172,
 }
 
 

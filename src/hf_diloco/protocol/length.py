@@ -72,6 +72,7 @@ class DataRead(NamedTuple):
         share_per_example: What one example adds to it.
         is_complete: Whether all epochs are merged, or no remaining learner can train on the rest.
         waits: What the learners that are out of data wait for.
+        expired: The ids of the learners whose examples were released to the others.
     """
 
     datasets: Mapping[int, str] = {}
@@ -80,6 +81,7 @@ class DataRead(NamedTuple):
     share_per_example: float = 0.0
     is_complete: bool = False
     waits: tuple[Wait, ...] = ()
+    expired: frozenset[int] = frozenset()
 
 
 class WorkDone(NamedTuple):

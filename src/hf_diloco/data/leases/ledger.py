@@ -274,6 +274,7 @@ class DataLedger:
             share_per_example=share_per_example,
             is_complete=all(self._is_done(data, members, now) for data in self._datasets.values()),
             waits=tuple(self._waits(members)) if members.resting else (),
+            expired=frozenset(self._expired),
         )
 
     def _waits(self, members: Members) -> Iterator[Wait]:

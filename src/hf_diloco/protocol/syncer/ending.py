@@ -129,6 +129,15 @@ class Ending:
                 member.transition(Event.FALLS_SHORT)
                 if share < 1 - LENGTH_TOLERANCE:  # its last steps would age, or wait for a clock that stands still
                     member.begin_delivery(now)
+        if self.finish_at is not None:
+            self._give_up_on_replaced(now)
+
+    def _give_up_on_replaced(self, now: float) -> None:
+        """Stop expecting steps from silent learners whose examples the others have trained."""
+        for member in self._members.present:
+            if member.learner_id in self._workload.recorded.data.expired and self._workload.share_left(member) == 0:
+                member.replaced_at_step = member.steps
+        self._members.refresh(now)
 
     @property
     def finish_wait_seconds(self) -> float:

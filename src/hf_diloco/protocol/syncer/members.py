@@ -137,6 +137,7 @@ class Member:
     probed_at: float = -math.inf  # if it is set aside, the outer step at which its link was last measured
     discarded_steps: int = 0  # and the inner step at which it was last told to discard its work
     made_exact_at: int = 0  # the outer step at which a lagging learner was last sent a whole fragment
+    replaced_at_step: int | None = None  # its latest step when the others completed the run with its examples
     final_steps: int | None = None  # set once it has finished, and everything but its updates has arrived
 
     def transition(self, event: Event) -> None:
@@ -244,6 +245,8 @@ class Member:
         """Return the deadline for the learner's next step before it is marked idle, or ``None`` if there is none."""
         if self.activity is not Activity.ACTIVE or self.to_merge or self.progressed_at is None:
             return None
+        if self.replaced_at_step == self.steps:  # its next step is not needed, however long its steps take
+            return self.progressed_at + IDLE_SECONDS
         return self.progressed_at + self.timeout(IDLE_SECONDS)
 
     def present(self, now: float) -> bool:
