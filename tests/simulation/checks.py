@@ -110,6 +110,21 @@ def surviving_merges(tape: list[events.Event], merges: list[events.Round]) -> li
     return merges
 
 
+def _expected_learners(tape: list[events.Event]) -> set[int]:
+    """Return the learners that have joined since the run began or was rolled back. It waits for no others."""
+    joined: set[int] = set()
+    for event in tape:
+        if isinstance(event, events.Join):
+            joined.add(event.learner_id)
+        elif isinstance(event, events.Layout):  # the run begins, or begins again
+            joined.clear()
+        elif isinstance(event, events.Recovered) and event.ancestry:
+            rollback = event.ancestry.last("rollback")
+            if rollback and rollback.incarnation == event.incarnation:
+                joined.clear()
+    return joined
+
+
 def check_run(world: World, run: Run) -> None:
     if run.directory.model.exists():
         _FinishedRun(world, run).check()
@@ -212,20 +227,8 @@ class _FinishedRun:
         return {mark for mark in own if processes[mark].ended_at >= stopped_at}
 
     def _was_ended_by_its_users(self) -> bool:
-        """Return whether the user has stopped every learner that the run knew, and the summary admits the early end.
-
-        A run does not wait for a learner that has not joined since it began or was rolled back.
-        """
-        joined: set[int] = set()
-        for event in self._tape:
-            if isinstance(event, events.Join):
-                joined.add(event.learner_id)
-            elif isinstance(event, events.Layout):  # the run begins, or begins again
-                joined.clear()
-            elif isinstance(event, events.Recovered) and event.ancestry:
-                rollback = event.ancestry.last("rollback")
-                if rollback and rollback.incarnation == event.incarnation:
-                    joined.clear()
+        """Return whether the user has stopped every learner that the run knew, and the summary admits the early end."""
+        joined = _expected_learners(self._tape)
         stopped = {script.learner_id for script in self._run.learners.values() if script.leaves}
         is_hidden = "The run has finished" in self._summary and "ended before the last step" not in self._summary
         return bool(joined) and joined <= stopped and not is_hidden
@@ -427,7 +430,7 @@ class _FinishedRun:
         a run wait for a dataset whose learners are gone, or have yet to join.
         """
         last_merge = max((at for at, event in enumerate(self._tape) if isinstance(event, events.Round)), default=0)
-        joined_in_time = {event.learner_id for event in self._tape[:last_merge] if isinstance(event, events.Join)}
+        joined_in_time = _expected_learners(self._tape[:last_merge])
         if joined_in_time.isdisjoint(coverage.learner_ids) and "was left out" in self._summary:
             return coverage.num_unread
         has_lost_merges = self._run.has_had("restore", "fill_disk")
