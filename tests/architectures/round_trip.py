@@ -37,14 +37,14 @@ class _Lockstep(hf.TrainerCallback):
 def check_round_trip(job: TinyJob, directory: Path) -> None:
     model, other = job.models
     initial = [_trainable(one) for one in job.models]
-    values, constants, files = _train(job, directory)
+    values, auxiliary, files = _train(job, directory)
     assert torch.equal(_trainable(model), _trainable(other)), "the learners end with different parameters"
     assert not any(torch.equal(_trainable(model), one) for one in initial), "nothing was trained"
-    _adopt_average(model, other, constants)
+    _adopt_average(model, other, auxiliary)
 
     # At a real size, the export converts one layer at a time.
     with mock.patch.object(weight_files, "_BATCH_BYTES", 1):
-        notice = export_model(values, constants, files, directory / "exported")
+        notice = export_model(values, auxiliary, files, directory / "exported")
     assert notice is None, notice
     model.save_pretrained(directory / "saved")
     exported = load_file(directory / "exported" / "model.safetensors")
@@ -87,10 +87,10 @@ def _train(job: TinyJob, directory: Path) -> Any:
     return run.syncer.model()
 
 
-def _adopt_average(model: Any, other: Any, constants: dict[str, Tensor]) -> None:
+def _adopt_average(model: Any, other: Any, auxiliary: dict[str, Tensor]) -> None:
     """Give `model` the run's value of what each learner changes without gradients, which must lie between theirs."""
     own, others = model.state_dict(), other.state_dict()
-    for name, value in constants.items():
+    for name, value in auxiliary.items():
         if not torch.equal(own[name], others[name]):
             nearest = value.clamp(torch.minimum(own[name], others[name]), torch.maximum(own[name], others[name]))
             assert torch.allclose(value, nearest, atol=1e-6), f"{name} is no average of the learners' values"

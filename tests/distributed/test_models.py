@@ -111,7 +111,7 @@ def test_adapter_trains_and_exports(train: Any, tmp_path: Path) -> None:
     moved = [name for name in values if "lora_B" in name and bool(values[name].any())]
     assert moved, "lora_B starts at zero"
 
-    assert not saved.constants, "nothing of the base model is kept"
+    assert not saved.auxiliary_tensors, "nothing of the base model is kept"
     check_bytes(run, saved)
 
 

@@ -68,8 +68,8 @@ def test_export_matches_peft(base, tmp_path, kind):
     for parameter in model.parameters():
         if parameter.requires_grad:
             nn.init.normal_(parameter)
-    values, constants, files = export_inputs(model)
-    export_model(values, constants, files, tmp_path / "ours")
+    values, auxiliary, files = export_inputs(model)
+    export_model(values, auxiliary, files, tmp_path / "ours")
     model.save_pretrained(tmp_path / "theirs")
 
     ours, theirs = (load_file(tmp_path / which / "adapter_model.safetensors") for which in ("ours", "theirs"))
@@ -79,7 +79,7 @@ def test_export_matches_peft(base, tmp_path, kind):
     assert {path.name for path in (tmp_path / "ours").iterdir()} == {
         "README.md", "adapter_config.json", "adapter_model.safetensors",
     }  # fmt: skip
-    assert len(constants) == (2 if kind == "vera" else 0), "no frozen weight of the base model is shipped"
+    assert len(auxiliary) == (2 if kind == "vera" else 0), "no frozen weight of the base model is shipped"
     loaded = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "ours") if "no task" not in kind else None
     ids = torch.arange(8).unsqueeze(0)
     if loaded is not None:
@@ -112,8 +112,8 @@ def test_digest_changes_with_base_model_weights(base):
 def test_model_card_lists_hub_base_model(base, tmp_path):
     assert ModelNotes.of(model_files(ModelParameters(base))).base_model is None, "a directory of this machine"
     base.config._name_or_path = "some/model"
-    values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
-    export_model(values, constants, files, tmp_path / "model", {"learners": 2})
+    values, auxiliary, files = export_inputs(adapted(base, KINDS["lora"]))
+    export_model(values, auxiliary, files, tmp_path / "model", {"learners": 2})
     card = ModelCard.load(tmp_path / "model" / "README.md")
     assert (card.data.base_model, card.data.library_name) == ("some/model", "peft")
     assert "- learners: 2" in card.text
@@ -134,9 +134,9 @@ def test_prompt_tuning_is_rejected(base):
 
 def test_added_adapter_is_exported(base, tmp_path):
     base.add_adapter(peft.LoraConfig(task_type=CAUSAL, r=2, target_modules=LINEAR, init_lora_weights=False))
-    values, constants, files = export_inputs(base)
-    assert not constants
-    export_model(values, constants, files, tmp_path / "ours")
+    values, auxiliary, files = export_inputs(base)
+    assert not auxiliary
+    export_model(values, auxiliary, files, tmp_path / "ours")
     loaded = LlamaForCausalLM.from_pretrained(tmp_path / "ours")
     torch.testing.assert_close(loaded.state_dict(), base.state_dict(), rtol=0, atol=0)
 
@@ -149,11 +149,11 @@ def test_inactive_adapter_is_not_exported(base):
 
 
 def test_export_raises_on_missing_tensor(base, tmp_path):
-    values, constants, files = export_inputs(adapted(base, KINDS["lora"]))
+    values, auxiliary, files = export_inputs(adapted(base, KINDS["lora"]))
     name = sorted(values)[0]
     del values[name]
     with pytest.raises(DiLoCoError, match=name.replace(".", r"\.")):
-        export_model(values, constants, files, tmp_path / "model")
+        export_model(values, auxiliary, files, tmp_path / "model")
 
 
 @pytest.mark.parametrize(

@@ -71,8 +71,8 @@ def test_full_model_export_matches_syncer(train: Any, tmp_path: Any, kind: str) 
     here, trainers = train(kind)
     model, info = model_kinds.WHOLE[kind][1].from_pretrained(tmp_path / "model", output_loading_info=True)
     assert not any(info.values()), info
-    trained, constants, _ = here.syncer.model()
-    values, found = {**trained, **constants}, model.state_dict()
+    trained, auxiliary, _ = here.syncer.model()
+    values, found = {**trained, **auxiliary}, model.state_dict()
     assert len(values) > 10
     for name, value in values.items():
         assert torch.equal(found[name], value), name
@@ -95,9 +95,9 @@ def test_adapter_export_matches_syncer(train: Any, tmp_path: Any, kind: str) -> 
         pytest.importorskip("bitsandbytes", reason="bitsandbytes is not installed: pip install -e '.[dev-long]'")
     model_kinds.save_base(tmp_path / "base")
     here, _ = train(kind)
-    values, constants, _ = here.syncer.model()
+    values, auxiliary, _ = here.syncer.model()
     found = dict(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "model").named_parameters())
     assert {name for name in found if ".lora_" in name or ".modules_to_save." in name} == values.keys()
     assert all(torch.equal(found[name].detach(), value) for name, value in values.items())
     assert any(bool(value.any()) for name, value in values.items() if "lora_B" in name), "lora_B starts at zero"
-    assert not constants, "nothing of the base model is kept"
+    assert not auxiliary, "nothing of the base model is kept"

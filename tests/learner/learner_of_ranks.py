@@ -242,16 +242,16 @@ KINDS: dict[str, tuple[Callable[[], nn.Module], Callable[[], nn.Module]]] = {
 }
 
 
-def check_auxiliary_state(trained: Trained, constants: dict[str, torch.Tensor]) -> None:
+def check_auxiliary_state(trained: Trained, auxiliary: dict[str, torch.Tensor]) -> None:
     """Check that rank 0 sends whole tensors after a change of their last value, which another rank may hold."""
     watched = WatchedModel(trained.parameters, trained.ranks)
-    changed = {name: value.clone() for name, value in constants.items()}
+    changed = {name: value.clone() for name, value in auxiliary.items()}
     for value in changed.values():
         value.view(-1)[-1] += 1
     trained.parameters.write_auxiliary(changed.items())
     torch.testing.assert_close(watched.steps(4), {} if trained.ranks.rank else changed, rtol=0, atol=0)
-    trained.parameters.write_auxiliary(constants.items())
-    torch.testing.assert_close(watched.end(), {} if trained.ranks.rank else constants, rtol=0, atol=0)
+    trained.parameters.write_auxiliary(auxiliary.items())
+    torch.testing.assert_close(watched.end(), {} if trained.ranks.rank else auxiliary, rtol=0, atol=0)
 
 
 def compare(kind: str, group: dist.ProcessGroup) -> None:
@@ -262,18 +262,18 @@ def compare(kind: str, group: dist.ProcessGroup) -> None:
     assert ours.layout.fingerprint == single.layout.fingerprint
     assert any(piece.first_row for fragment in ours.layout.fragments for piece in fragment.slices), "none is split"
     digest = ours.parameters.auxiliary_digest()
-    constants = list(ours.parameters.auxiliary_values())
+    auxiliary = list(ours.parameters.auxiliary_values())
     if rank == 0:
         assert digest == single.parameters.auxiliary_digest()
         assert ours.parameters.shared_digests() == single.parameters.shared_digests()
         expected = list(single.parameters.auxiliary_values())
-        assert [name for name, _ in constants] == [name for name, _ in expected]
-        assert all(torch.equal(a, b) and a.dtype == b.dtype for (_, a), (_, b) in zip(constants, expected, strict=True))
+        assert [name for name, _ in auxiliary] == [name for name, _ in expected]
+        assert all(torch.equal(a, b) and a.dtype == b.dtype for (_, a), (_, b) in zip(auxiliary, expected, strict=True))
     adopted = [(name, (tensor + 0.25).to(tensor.dtype)) for name, tensor in single.parameters.auxiliary_values()]
     for trained in (ours, single):
         trained.parameters.write_auxiliary(adopted)
-    constants = dict(ours.parameters.auxiliary_values())
-    torch.testing.assert_close(constants, {} if rank else dict(adopted), rtol=0, atol=0)
+    auxiliary = dict(ours.parameters.auxiliary_values())
+    torch.testing.assert_close(auxiliary, {} if rank else dict(adopted), rtol=0, atol=0)
     check_auxiliary_state(ours, dict(adopted))
     before, is_exact = None, "schedule-free" not in kind  # its lerp_ rounds differently at the end of a shard
     for stage, _ in zip(stages(ours), stages(single), strict=True):

@@ -79,7 +79,7 @@ def check_reads_and_writes(model, group, num_fragments):
     torch.testing.assert_close(full_tensors(model), before, rtol=0, atol=0)
 
 
-def check_constants(model, group):
+def check_auxiliary_state(model, group):
     model.requires_grad_(False).register_parameter("trained", nn.Parameter(torch.ones(1)))
     expected = {name: tensor.full_tensor() for name, tensor in model.named_parameters() if name != "trained"}
     parameters = ModelParameters(model, group)
@@ -113,7 +113,7 @@ def main():
     torch.manual_seed(0)
     check_reads_and_writes(every_placement(mesh), group, num_fragments=70)
     check_reads_and_writes(tensor_parallel_fsdp(mesh), group, num_fragments=5)
-    check_constants(every_placement(mesh), group)
+    check_auxiliary_state(every_placement(mesh), group)
     check_refusals(mesh, group)
     dist.barrier()
     os._exit(0)  # FSDP2's process groups may abort an orderly exit

@@ -294,18 +294,18 @@ def test_fully_frozen_model_is_rejected():
         ModelParameters(nn.Linear(2, 2).requires_grad_(False))
 
 
-# ------------------------------------------------------------------------------------------------------------ constants
+# ------------------------------------------------------------------------------------------------------------ auxiliary
 
 
-def test_constants_consist_of_frozen_parameters_and_persistent_buffers():
+def test_auxiliary_state_consists_of_frozen_parameters_and_persistent_buffers():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[0].weight.requires_grad_(False)
     model.register_buffer("kept", torch.tensor([1, 2]))
     model.register_buffer("dropped", torch.tensor([1, 2]), persistent=False)
-    constants = dict(ModelParameters(model).auxiliary_values())
-    assert list(constants) == ["0.weight", "1.num_batches_tracked", "1.running_mean", "1.running_var", "kept"]
-    assert torch.equal(constants["0.weight"], model[0].weight)
-    constants["0.weight"].zero_()
+    auxiliary = dict(ModelParameters(model).auxiliary_values())
+    assert list(auxiliary) == ["0.weight", "1.num_batches_tracked", "1.running_mean", "1.running_var", "kept"]
+    assert torch.equal(auxiliary["0.weight"], model[0].weight)
+    auxiliary["0.weight"].zero_()
     assert model[0].weight.any()
 
 

@@ -111,7 +111,7 @@ def test_state_of_killed_learner_reaches_export_replacement_checkpoint_and_branc
     saved = latest_run(world.directory)
     assert counts(saved.checkpoint.load("constants")) == (0, 0), "a large frozen base is not written again"
     create_branch(world.directory, tmp_path / "branch", saved.facts.outer_step)
-    assert counts(latest_run(RunDirectory(tmp_path / "branch")).constants) == (12, 12)
+    assert counts(latest_run(RunDirectory(tmp_path / "branch")).auxiliary_tensors) == (12, 12)
 
 
 def test_resumed_learner_takes_the_state_of_the_run_with_its_parameters(tmp_path):
@@ -245,9 +245,9 @@ def test_one_learner_keeps_the_state_of_plain_training(tmp_path):
     model.register_forward_pre_hook(repeat_forward)
     train(world, 0, model=model, steps=14)
     world.join()
-    constants = world.syncer.model()[1]
-    assert len(constants) == 5
-    for name, value in constants.items():
+    tensors = world.syncer.model()[1]
+    assert len(tensors) == 5
+    for name, value in tensors.items():
         assert torch.equal(value, plain.state_dict()[name]), name
         assert torch.equal(value, model.state_dict()[name]), name
 

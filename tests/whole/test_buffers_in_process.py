@@ -63,11 +63,11 @@ def test_buffers_are_averaged_when_all_learners_leave(tmp_path: Path) -> None:
     world.start(train_some, world, 0, 2)
     world.start(train_some, world, 1, 3)
     world.join()
-    _, constants, _ = world.syncer.model()
+    _, auxiliary, _ = world.syncer.model()
     for name in ("norm.running_mean", "seen"):
-        assert between(constants[name], [world.models[who].get_buffer(name) for who in (0, 1)]), name
-    assert constants["norm.num_batches_tracked"] == 2, "of the first learner"
-    assert torch.equal(constants["scale"], torch.ones(2))
+        assert between(auxiliary[name], [world.models[who].get_buffer(name) for who in (0, 1)]), name
+    assert auxiliary["norm.num_batches_tracked"] == 2, "of the first learner"
+    assert torch.equal(auxiliary["scale"], torch.ones(2))
     assert not world.tape("warning")
 
 
@@ -76,10 +76,10 @@ def test_final_learner_buffers_match_exported_model(tmp_path: Path) -> None:
     for learner_id in (0, 1):
         world.start(train_some, world, learner_id, 20, steps=20, ends="finishes")
     world.join()
-    _, constants, _ = world.syncer.model()
-    assert constants["norm.running_mean"].all()
+    _, auxiliary, _ = world.syncer.model()
+    assert auxiliary["norm.running_mean"].all()
     for learner_id in (0, 1):
-        torch.testing.assert_close(dict(world.models[learner_id].named_buffers()), dict(constants), rtol=0, atol=0)
+        torch.testing.assert_close(dict(world.models[learner_id].named_buffers()), dict(auxiliary), rtol=0, atol=0)
 
 
 def test_buffers_of_finished_learners_take_precedence(tmp_path: Path) -> None:
@@ -87,9 +87,9 @@ def test_buffers_of_finished_learners_take_precedence(tmp_path: Path) -> None:
     world.start(train_some, world, 0, 10, steps=60)
     world.start(train_some, world, 1, 60, steps=60, ends="finishes")
     world.join()
-    _, constants, _ = world.syncer.model()
+    _, auxiliary, _ = world.syncer.model()
     for name in ("norm.running_mean", "norm.num_batches_tracked", "seen"):
-        assert torch.equal(constants[name], world.models[1].get_buffer(name)), name
+        assert torch.equal(auxiliary[name], world.models[1].get_buffer(name)), name
 
 
 def test_warns_if_no_learner_uploads_buffers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,5 +101,5 @@ def test_warns_if_no_learner_uploads_buffers(tmp_path: Path, monkeypatch: pytest
     world.join()
     (warning,) = world.tape("warning")
     assert "norm.num_batches_tracked, norm.running_mean, norm.running_var" in warning["text"]
-    _, constants, _ = world.syncer.model()
-    assert torch.equal(constants["norm.running_mean"], torch.zeros(4))
+    _, auxiliary, _ = world.syncer.model()
+    assert torch.equal(auxiliary["norm.running_mean"], torch.zeros(4))

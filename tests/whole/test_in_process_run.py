@@ -44,9 +44,9 @@ def test_all_learners_finish_with_the_global_model(tmp_path: Path, wire_format: 
         world.start(train, world, learner_id)
     world.join()
     assert torch.equal(parameters(world.models[0]), parameters(world.models[1]))
-    values, constants, _ = world.syncer.model()
+    values, auxiliary, _ = world.syncer.model()
     assert all(torch.equal(values[name], value) for name, value in world.models[0].named_parameters())
-    assert torch.equal(constants["scale"], torch.zeros(1))
+    assert torch.equal(auxiliary["scale"], torch.zeros(1))
     rounds = world.tape("round")
     assert {who["learner_id"] for line in rounds for who in line["participants"]} == {0, 1}
     shapes = {name: value.shape for name, value in values.items()}

@@ -41,8 +41,8 @@ def test_upload_size_depends_on_value_precision(tmp_path, monkeypatch, dtype, by
     world.start(train, world, 0, steps=2, model=model, lr=0.0)
     world.join()
     assert sum(uploaded) == bytes_per_value * sum(tensor.numel() for tensor in initial.values())
-    parameters, constants, _ = world.syncer.model()
-    torch.testing.assert_close(parameters | constants, initial, rtol=0, atol=0)
+    parameters, auxiliary, _ = world.syncer.model()
+    torch.testing.assert_close(parameters | auxiliary, initial, rtol=0, atol=0)
 
 
 def test_run_begins_again_if_its_first_learner_leaves_during_the_upload(tmp_path, monkeypatch):

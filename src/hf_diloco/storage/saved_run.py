@@ -66,7 +66,8 @@ from hf_diloco.storage.run_totals import Evaluation, FormatCounts, Workload
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
 
-_LINK_FROM_BYTES = 64 << 20  # smaller constants are rewritten, so each checkpoint has an independent copy
+# Smaller auxiliary state is written again, so that each checkpoint has an independent copy.
+_LINK_FROM_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
@@ -151,7 +152,7 @@ def save_run(
         return save_checkpoint(directory, facts.outer_step, opened, meta, initial_model.files, unchanged=unchanged)
 
 
-@renamed(terms="run_spec")
+@renamed(terms="run_spec", constants="auxiliary_tensors")
 @dataclass(frozen=True)
 class SavedRun:
     """A loaded checkpoint of a run."""
@@ -220,7 +221,7 @@ class SavedRun:
         return path
 
     @property
-    def constants(self) -> dict[str, Tensor]:
+    def auxiliary_tensors(self) -> dict[str, Tensor]:
         """Frozen parameters and persistent buffers by name."""
         return self.checkpoint.load("constants") | of_model(self._changed())
 

@@ -47,12 +47,12 @@ def parts(model, directory):
         nn.init.normal_(parameter)  # including biases and norms, so that all tensors differ
     values = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
     known = {id(parameter) for parameter in model.parameters()}
-    constants = {
+    auxiliary = {
         name: tensor.clone() for name, tensor in model.state_dict(keep_vars=True).items() if id(tensor) not in known
     }
     model.config.architectures = [type(model).__name__]
     files = {"config.json": model.config.to_json_string(use_diff=False).encode(), "tokenizer.json": b"{}"}
-    return values, constants, files
+    return values, auxiliary, files
 
 
 def assert_equal(loaded, model):
@@ -97,9 +97,9 @@ def test_export_loads_layers_in_batches(tmp_path, monkeypatch, kind, is_sharded)
     if is_sharded:
         monkeypatch.setattr(weight_files, "_SHARD_BYTES", 15_000)
     model, auto_class = tiny(kind)
-    values, constants, files = parts(model, tmp_path)
+    values, auxiliary, files = parts(model, tmp_path)
     lazy, out = Lazy(values), tmp_path / "model"
-    assert export_model(lazy, constants, files, out) is None
+    assert export_model(lazy, auxiliary, files, out) is None
     assert lazy.peak < model.num_parameters() / 2
     assert (out / "model.safetensors.index.json").exists() == is_sharded
     assert len({path.stat().st_mode for path in out.iterdir()}) == 1
@@ -122,9 +122,9 @@ def test_export_rejects_paths_outside_model_directory(tmp_path, path):
 
 
 def test_export_records_base_model_and_omits_metadata_file(tmp_path):
-    values, constants, files = parts(tiny("gpt2")[0], tmp_path)
+    values, auxiliary, files = parts(tiny("gpt2")[0], tmp_path)
     files[NOTES_FILE] = ModelNotes(base_model="some/model").to_bytes()
-    export_model(values, constants, files, tmp_path / "model")
+    export_model(values, auxiliary, files, tmp_path / "model")
     assert ModelCard.load(tmp_path / "model" / "README.md").data.base_model == "some/model"
     assert not (tmp_path / "model" / NOTES_FILE).exists()
 
@@ -139,14 +139,14 @@ def test_mixtral_uses_hub_tensor_names(tmp_path):
 
 def test_bf16_run_is_exported_in_fp32(tmp_path):
     model, auto_class = tiny("llama tied")
-    values, constants, files = parts(model, tmp_path)
+    values, auxiliary, files = parts(model, tmp_path)
     config = json.loads(files["config.json"])
     files["config.json"] = json.dumps({**config, "dtype": "bfloat16"}).encode()
-    constants["model.norm.weight"] = values.pop("model.norm.weight").to(torch.bfloat16)  # a frozen one
-    export_model(values, constants, files, tmp_path / "model")
+    auxiliary["model.norm.weight"] = values.pop("model.norm.weight").to(torch.bfloat16)  # a frozen one
+    export_model(values, auxiliary, files, tmp_path / "model")
     loaded = auto_class.from_pretrained(tmp_path / "model")
     assert {parameter.dtype for parameter in loaded.parameters()} == {torch.float32}
-    assert torch.equal(loaded.model.norm.weight, constants["model.norm.weight"].float())
+    assert torch.equal(loaded.model.norm.weight, auxiliary["model.norm.weight"].float())
     assert torch.equal(loaded.lm_head.weight, values["model.embed_tokens.weight"])
     assert json.loads((tmp_path / "model" / "config.json").read_text())["dtype"] == "float32"
 
@@ -175,9 +175,9 @@ def test_custom_model_keeps_its_tensor_names(tmp_path, config, why):
 
 
 def test_shape_mismatch_is_reported(tmp_path):
-    values, constants, files = parts(tiny("llama tied")[0], tmp_path)
+    values, auxiliary, files = parts(tiny("llama tied")[0], tmp_path)
     values["model.norm.weight"] = torch.ones(17)
-    notice = export_model(values, constants, files, tmp_path / "model")
+    notice = export_model(values, auxiliary, files, tmp_path / "model")
     assert "model.norm.weight has shape [17] in the run, but has shape [16]" in notice
 
 
@@ -215,12 +215,12 @@ def test_export_below_a_file_is_refused(tmp_path):
 
 
 def test_weight_files_are_skipped_and_file_names_validated(tmp_path):
-    values, constants, files = parts(tiny("gpt2")[0], tmp_path)
-    export_model(values, constants, {**files, "pytorch_model.bin": b"evil", "README.md": b"x"}, tmp_path / "model")
+    values, auxiliary, files = parts(tiny("gpt2")[0], tmp_path)
+    export_model(values, auxiliary, {**files, "pytorch_model.bin": b"evil", "README.md": b"x"}, tmp_path / "model")
     assert not (tmp_path / "model" / "pytorch_model.bin").exists()
     assert "hf-diloco" in (tmp_path / "model" / "README.md").read_text()
     with pytest.raises(DiLoCoError, match="plain file name"):
-        export_model(values, constants, {"../evil": b""}, tmp_path / "model")
+        export_model(values, auxiliary, {"../evil": b""}, tmp_path / "model")
 
 
 @pytest.mark.parametrize("config", [b"{", b"[]", b"\xff"])

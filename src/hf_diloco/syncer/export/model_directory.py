@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import check_plain_name, replace_directory
@@ -32,9 +33,10 @@ _WEIGHT_ENDINGS = (".safetensors", ".safetensors.index.json", ".bin", ".bin.inde
 Shapes = Mapping[str, Sequence[int]]
 
 
+@renamed_arguments(constants="auxiliary")
 def export_model(
     values: Mapping[str, Tensor],
-    constants: Mapping[str, Tensor],
+    auxiliary: Mapping[str, Tensor],
     files: Mapping[str, bytes],
     out: Path,
     facts: Mapping[str, Any] | None = None,
@@ -47,7 +49,7 @@ def export_model(
     Args:
         values: The trained parameters by name, with tied parameters listed only once. The mapping may load tensors
             lazily, since only a few layers are needed at a time. A ``shapes`` attribute avoids loading them twice.
-        constants: Frozen parameters and persistent buffers.
+        auxiliary: Frozen parameters and persistent buffers.
         files: The contents of the configuration, tokenizer and :class:`~hf_diloco.core.model_notes.ModelNotes` files.
         out: The output directory. It is replaced if it already exists.
         facts: The training details to list in the model card, as returned by :func:`run_facts`.
@@ -63,10 +65,10 @@ def export_model(
     for name in files:
         check_plain_name(name)
     notes = ModelNotes.of(files)
-    shapes = {**_shapes(values), **_shapes(constants)}
+    shapes = {**_shapes(values), **_shapes(auxiliary)}
 
     def read(name: str) -> Tensor:
-        tensor = (constants[name] if name in constants else values[name]).detach().cpu()
+        tensor = (auxiliary[name] if name in auxiliary else values[name]).detach().cpu()
         return (tensor.float() if tensor.is_floating_point() else tensor).contiguous()
 
     out = Path(out).absolute()
@@ -109,7 +111,7 @@ def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
         workload=saved.facts.workload,
         formats=saved.facts.formats,
     )
-    return export_model(saved.lazy_tensors(), saved.constants, saved.checkpoint.files, out, facts)
+    return export_model(saved.lazy_tensors(), saved.auxiliary_tensors, saved.checkpoint.files, out, facts)
 
 
 def _library(notes: ModelNotes, files: Mapping[str, bytes]) -> str:

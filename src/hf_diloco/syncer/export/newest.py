@@ -46,12 +46,12 @@ class _MergedRun(SavedRun):
     """A checkpoint with later merges. Its tensors are memory-mapped, so they outlive the deletion of their files."""
 
     fragments: Sequence[Tensor]
-    latest_constants: dict[str, Tensor]
+    latest_auxiliary: dict[str, Tensor]
     warning: str | None = None
 
     @property
-    def constants(self) -> dict[str, Tensor]:
-        return self.latest_constants
+    def auxiliary_tensors(self) -> dict[str, Tensor]:
+        return self.latest_auxiliary
 
     def lazy_tensors(self) -> PublishedTensors:
         return PublishedTensors(self.run_spec.layout, self.fragments.__getitem__)
@@ -95,12 +95,12 @@ def _merge_latest(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _M
 def _merge(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRun:
     indices = range(saved.run_spec.layout.num_fragments)
     stored = [load_tensors(saved.fragment_file(index))["published"] for index in indices]
-    constants = saved.constants
+    auxiliary = saved.auxiliary_tensors
     try:
         history = saved.history(directory.tape)
     except DiLoCoError as error:
         lack = f"The model lacks any merges after its checkpoint. {error}"
-        return _MergedRun(saved.checkpoint, saved.run_spec, saved.facts, stored, constants, lack)
+        return _MergedRun(saved.checkpoint, saved.run_spec, saved.facts, stored, auxiliary, lack)
 
     # All fragments stop at the first unreadable merge, because fragments of very different ages make a poor model.
     merges = history.merges
@@ -117,8 +117,8 @@ def _merge(directory: RunDirectory, saved: SavedRun, scratch: Path) -> _MergedRu
         if journal != directory.journal:
             warning += " If that syncer shard has its directory elsewhere, copy its journal there."
     for values, _ in read_auxiliary(directory.journal, states):
-        constants.update(of_model(values))
-    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, constants, warning)
+        auxiliary.update(of_model(values))
+    return _MergedRun(saved.checkpoint, saved.run_spec, facts, fragments, auxiliary, warning)
 
 
 def _apply(

@@ -21,7 +21,7 @@ def frozen_model(value):
     return model
 
 
-def constants(model):
+def auxiliary(model):
     return model[0].bias.unique().item(), model.scale.item()
 
 
@@ -36,7 +36,7 @@ def test_late_learner_loads_frozen_weights_from_syncer(tmp_path, caplog, resumed
     world.restart_syncer()
     late = world.learner(1, model=frozen_model(2.0), steps=10_000, resumed_at=resumed_at)
     assert late.join()
-    assert constants(world.models[1]) == expected
+    assert auxiliary(world.models[1]) == expected
     assert "differ from the first learner's and take its values (the first: '0.bias')" in caplog.text
     late.leave("done")
     done.set()
