@@ -10,6 +10,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.learner.scheduler_steps import step_by_tokens
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import TrainingSpec
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 pytestmark = pytest.mark.fast
@@ -186,3 +187,13 @@ def test_slow_site_with_its_own_corpus_is_awaited_for_one_upload():
     assert run.saved_at - run.processes[0].milestones.first_step_at < 123 + 400
     assert [dataset.num_unread for dataset in run.syncer.data.coverage()] == [0, 0]
     assert not any("unread" in warning for warning in warnings)
+
+
+def test_progress_does_not_count_on_a_learner_that_is_leaving():
+    config = SyncerConfig(num_fragments=1, sync_every=8, wire_format="fp32", total_tokens=5000)
+    staying = Recording()
+    run = VirtualRun(config, [staying, Recording()], [Speed(step_seconds=1.0), Speed(step_seconds=0.2, link_seconds=3)])
+    run.at(30, lambda: run.preempt(1, notice_seconds=60, away_seconds=1000))
+    run.run(until=38)
+    assert run.syncer.rounds.members[1].connection is Connection.LEAVING
+    assert staying.schedules[-1].progress_per_step == pytest.approx(10 / 5000)

@@ -10,6 +10,7 @@ from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.clock_drift import ClockDrift
 from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
@@ -125,6 +126,9 @@ class Measure:
         return sum(self._speeds.values())
 
     def _speed_of(self, member: Member) -> float:
+        # It takes part in the rounds until its steps are merged, but adds no more.
+        if member.connection is Connection.LEAVING:
+            return 0.0
         return self._workload.share_per_second(member) / self._step_time_factor(member)
 
     def _step_time_factor(self, member: Member) -> float:
