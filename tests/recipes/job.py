@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import os
+import re
 import signal
 import traceback
 from collections.abc import Callable
@@ -91,6 +93,15 @@ class Script(Program):
         super().__init__(attempt.directory.name, partial(self._main, variables), attempt.machine.delay_seconds)
         self.attempt = attempt
         isolation.isolate(self.process)
+        # Accelerate collects garbage in each script, which must not run the finalizers of one that has exited.
+        self.process.at_exit.append(gc.freeze)
+
+    @property
+    def connected_at(self) -> float:
+        """When the syncer announced the connection in which this script began its first step."""
+        began_at = self.attempt.steps[0].began_at
+        announcement = re.compile(rf"connected from .*, pid {self.process.pid}\b")
+        return max(seconds for seconds, _, text in scheduler.log if seconds <= began_at and announcement.search(text))
 
     def _main(self, variables: dict[str, str]) -> int:
         os.environ.update(variables)
@@ -140,10 +151,11 @@ class Job:
         return [program for program in (*self.syncers, *self.scripts) if program.process.is_alive]
 
     def recipe_that_counts(self) -> Recipe:
-        """Return the recipe that the user has stated, or else that of the first script to begin a step."""
+        """Return the recipe that the user has stated, or else that of the first script to connect and then train."""
         if self.scenario.states_batch:
             return self.scenario.recipe
-        return min(self.steps, key=lambda step: step.began_at).attempt.recipe
+        trained = [script for script in self.scripts if script.attempt.steps]
+        return min(trained, key=lambda script: script.connected_at).attempt.recipe
 
     def start(self) -> None:
         self.start_syncer()
