@@ -21,7 +21,7 @@ def check_auxiliary(world: World, run: Run) -> None:
     if run.status().tokens.merged and not run.faults and not world.scenario.has_bad_data:
         expect(saved, "buffer: the saved model has its initial value")
 
-    rejected = _rejected_marks(world, [*run.parent_tape, *tape])
+    rejected = _rejected_marks(world, [*run.parent_tape, *tape]) - _overwritten_marks(run, tape)
     expect(saved.isdisjoint(rejected), f"buffer: the saved model holds the rejected steps {saved & rejected}")
     for start in starts:
         held = marked(start.buffer) & rejected
@@ -40,6 +40,19 @@ def _rejected_marks(world: World, tape: list[events.Event]) -> set[int]:
     resetting = {event.update_id for event in tape if isinstance(event, events.Refusal) and event.start_over}
     rejected |= _marks_in(world, [key for key in world.updates if key[0] in resetting])
     return rejected - _merged_marks(world, [event for event in tape if isinstance(event, events.Round)])
+
+
+def _overwritten_marks(run: Run, tape: list[events.Event]) -> set[int]:
+    """Return the steps of the processes that finished a run with `--on-arrival overwrite` and had no update rejected.
+
+    A restarted syncer overwrites all fragments at once, which can remove NaN before any update contains it. Such steps
+    stay in the buffer, like all overwritten ones.
+    """
+    if run.options["on_arrival"] != "overwrite":
+        return set()
+    rejected_ids = {event.learner_id for event in tape if isinstance(event, events.Refusal) and event.rejects_update}
+    finished = [script for script in run.learners.values() if script.final_model is not None]
+    return {mark for script in finished if script.learner_id not in rejected_ids for mark in script.marks}
 
 
 def _undone_marks(world: World, tape: list[events.Event]) -> dict[int, set[int]]:
