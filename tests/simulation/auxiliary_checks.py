@@ -51,7 +51,7 @@ def _overwritten_marks(run: Run, tape: list[events.Event]) -> set[int]:
     if run.options["on_arrival"] != "overwrite":
         return set()
     rejected_ids = {event.learner_id for event in tape if isinstance(event, events.Refusal) and event.rejects_update}
-    finished = [script for script in run.learners.values() if script.final_model is not None]
+    finished = [script for service, script in run.learners.items() if service.is_done or service.is_running]
     return {mark for script in finished if script.learner_id not in rejected_ids for mark in script.marks}
 
 
