@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import NO_RATE_LIMIT, Schedule
 from hf_diloco.protocol.syncer.rate_limit import RateLimit
 
 pytestmark = pytest.mark.fast
@@ -50,8 +50,14 @@ class Process:
         assert self._weights[0] == 2 * self._weights[1]
         return float(self._weights[0]) / self._peak
 
-    def train(self, num_steps):
-        return [self.step() for _ in range(num_steps)]
+    def train(self, num_steps, *, reads_every=0):
+        """Take steps, and read the run's step before some of them."""
+        rates = []
+        for step in range(num_steps):
+            if reads_every and step % reads_every == 0:
+                self._scaling.script_rate.record_read()
+            rates.append(self.step())
+        return rates
 
 
 @pytest.fixture
@@ -115,3 +121,19 @@ def test_first_change_is_reported_once(limit, caplog):
     assert "LambdaLR" in caplog.text
     process.train(40)
     assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize(("curve", "reads_every"), [(decay, 1), (by_epoch, 20)])
+def test_rate_that_changes_only_after_reading_the_step_has_no_limit(limit, caplog, curve, reads_every):
+    Process(limit, 0, curve).train(70, reads_every=reads_every)
+    assert limit.value == NO_RATE_LIMIT
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("reads_every", [0, 1, 10])
+def test_step_that_is_read_for_a_log_changes_the_limit_on_no_rank(limit, caplog, reads_every):
+    Process(limit, 0, decay).train(70, reads_every=10)
+    assert "LambdaLR" in caplog.text
+    rates = Process(limit, 0, decay, is_late=True).train(20, reads_every=reads_every)
+    assert rates == pytest.approx([min(decay(step), limit.value) for step in range(20)])
+    assert limit.value == pytest.approx(decay(69), rel=0.06)

@@ -7,6 +7,10 @@ While such a rate decays, the most advanced process has the lowest. Each learner
 and a process that joins later stays below the lowest offer until its own rate gets there. The limit never raises a
 rate, and a schedule that rises again after falling has none. Limits are multiples of the rate that the optimizer was
 created with, so a script that is restarted with another peak keeps the ratio.
+
+A script can also compute its rate from ``recipe_step``. That explains a change only if it has read the step since the
+previous rate, because it may read it for another purpose, such as a log. Only rank 0 may do so, so reading the step
+affects the warning and the offer, but never whether a limit applies.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ _MIN_LIMIT = 1e-12
 
 
 class ScriptRate:
-    """Watches the largest rate that a script gives its optimizer. All ranks come to the same results.
+    """Watches the largest rate that a script gives its optimizer. All ranks come to the same factors.
 
     Attributes:
         offer: The limit that this process proposes, or None while it may be behind the run.
@@ -38,7 +42,8 @@ class ScriptRate:
         self._num_steps = 0
         self._previous = 0.0
         self._has_fallen = self._is_cyclic = False
-        self._has_changed = self._was_limited = False
+        self._has_read_step = False
+        self._follows_own_count = self._was_limited = False
         self._is_first_rank = False
 
     def begin(
@@ -47,7 +52,7 @@ class ScriptRate:
         """Start watching, after the learner has joined.
 
         Args:
-            follows_run: A function that returns whether the current rate comes from the run's position.
+            follows_run: A function that returns whether the current rate comes from a scheduler that follows the run.
             limit: The run's limit on joining.
             is_late: Whether the run has taken steps without this process.
             has_resumed: Whether the script has loaded a checkpoint.
@@ -59,9 +64,14 @@ class ScriptRate:
         self._ignored_limit = limit if has_resumed else NO_RATE_LIMIT
         self._is_first_rank = is_first_rank
 
+    def record_read(self) -> None:
+        """Record that the script has read the run's step, from which it may compute its next rate."""
+        self._has_read_step = True
+
     def step(self, rate: float, limit: float) -> float:
         """Record the script's rate for the next step, and return the factor that keeps it within the run's limit."""
         previous, self._previous = self._previous, rate
+        has_read_step, self._has_read_step = self._has_read_step, False
         self._num_steps += 1
         if self._follows_run():
             return 1.0
@@ -69,7 +79,9 @@ class ScriptRate:
         if self._num_steps > 2 and not math.isclose(rate, previous):
             self._is_cyclic |= self._has_fallen and rate > previous
             self._has_fallen |= rate < previous
-            self._warn_of_change()
+            if not has_read_step:
+                self._warn_of_change()
+                self._follows_own_count = True
 
         has_limit = self._is_late and not self._is_cyclic and limit not in (NO_RATE_LIMIT, self._ignored_limit)
         if has_limit and rate > limit:
@@ -82,19 +94,18 @@ class ScriptRate:
     def _offer(self, rate: float, limit: float) -> float | None:
         if self._is_cyclic:
             return NO_RATE_LIMIT
-        if not self._has_fallen:
+        if not (self._has_fallen and self._follows_own_count):
             return None if self._is_late else NO_RATE_LIMIT
         is_behind = self._is_late and NO_RATE_LIMIT < limit < rate
         return None if is_behind else max(rate, _MIN_LIMIT)
 
     def _warn_of_change(self) -> None:
-        if self._is_first_rank and not self._has_changed:
+        if self._is_first_rank and not self._follows_own_count:
             logger.warning(
                 "The learning rate changes without a scheduler that follows the run. If it depends on the script's own "
                 "count of steps or epochs, it may not decay fully, and it starts again after a restart. Compute it "
                 "from hf_diloco.recipe_step(step), or use a scheduler such as LambdaLR that steps with the optimizer."
             )
-        self._has_changed = True
 
     def _announce_limit(self) -> None:
         if self._is_first_rank and not self._was_limited:

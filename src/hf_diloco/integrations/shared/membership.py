@@ -259,7 +259,7 @@ class Membership:
 
     def _rate_follows_run(self) -> bool:
         rate = largest_rate(self._optimizer)
-        return self.has_read_step or any(has_set_rate(scheduler, rate) for scheduler in self.followed_schedulers())
+        return any(has_set_rate(scheduler, rate) for scheduler in self.followed_schedulers())
 
     @property
     def has_ended(self) -> bool:

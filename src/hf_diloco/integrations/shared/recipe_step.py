@@ -29,4 +29,5 @@ def recipe_step(own_step: int) -> int:
     if member is None:
         return own_step
     member.has_read_step = True
+    member.learner.script_rate.record_read()
     return member.script_step
