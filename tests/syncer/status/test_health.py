@@ -187,6 +187,14 @@ def test_spike_is_found_although_the_syncer_restarts_twice_before_it():
     assert spike.last_usual_step == 195
 
 
+@pytest.mark.parametrize("joins_at", [195, 201])
+def test_learner_that_has_just_joined_does_not_hide_a_spike(joins_at):
+    def loss(who, step, rng):
+        return None if who == 2 and step < joins_at else falling(step, rng) + (step > 200)
+
+    assert spikes_of(loss, 3) == pytest.approx([200], abs=2)
+
+
 def test_gradual_divergence_is_reported():
     steps = spikes_of(lambda who, step, rng: falling(step, rng) + 0.05 * max(step - 200, 0), 4)
     assert steps == pytest.approx([200], abs=3)

@@ -15,7 +15,7 @@ _NUM_HIGH = 3  # losses in a row
 _MIN_DEVIATIONS = 3.0  # in units of the usual distance from the lowest loss so far
 _MIN_RISE = 0.2  # both absolute and relative to the usual loss, which may be close to zero
 _MIN_RISE_ALONE = 1.0  # relative; without a second opinion, less could be harder data
-_MIN_SHARE = 0.75  # of the learners
+_MIN_SHARE = 0.75  # of the learners that know their usual loss
 # A spike has passed when the median of this many losses is this close to the usual one, in the unit of `_MIN_RISE`.
 _NUM_RECOVERED = 5
 _RECOVERED_RISE = 0.05
@@ -49,6 +49,11 @@ class _History:
         """Return the entries. The latest loss is dated ``step``, at which it is still the current one."""
         *earlier, (_, latest) = self._entries
         return [*earlier, (step, latest)]
+
+    def has_usual_loss(self, step: int) -> bool:
+        """Return whether there were enough losses by a global step to notice a later rise. Old ones are dropped."""
+        is_full = len(self._entries) == self._entries.maxlen
+        return is_full or sum(at <= step for at, _ in self._entries) >= _MIN_USUAL
 
     def _find_spike(self, num_recent: int) -> Spike | None:
         losses = [loss for _, loss in self._entries]
@@ -84,7 +89,11 @@ class SpikeDetector:
             self._histories[who].add(step, loss)
         spikes = [history.spike for history in self._histories.values() if history.spike]
         self._is_reported &= bool(spikes)
-        if not spikes or self._is_reported or len(spikes) < _MIN_SHARE * len(known):
+        if not spikes or self._is_reported:
+            return None
+        last_usual_step = min(spike.last_usual_step for spike in spikes)
+        calm = [one for one in self._histories.values() if not one.spike and one.has_usual_loss(last_usual_step)]
+        if len(spikes) < _MIN_SHARE * (len(spikes) + len(calm)):
             return None
         usual = statistics.median(spike.usual_loss for spike in spikes)
         loss = statistics.median(spike.loss for spike in spikes)
@@ -92,7 +101,7 @@ class SpikeDetector:
             return None
         self._is_reported = True
         usual_by_learner = {who: one.spike.usual_loss for who, one in self._histories.items() if one.spike}
-        return Spike(usual, loss, min(spike.last_usual_step for spike in spikes), usual_by_learner)
+        return Spike(usual, loss, last_usual_step, usual_by_learner)
 
 
 class RecoveryDetector:
