@@ -25,6 +25,8 @@ pytestmark = pytest.mark.long
 SETTINGS = "--run-dir 'my run' --recipe-learners 1 --expected-learners 3 --start-timeout-seconds 10"
 # Seconds stand for the minutes between checkpoints, and for the hour of the rollback window.
 RETENTION = "--mirror mirror --mirror-every-seconds 2 --checkpoint-every-seconds 2 --rollback-window-seconds 6"
+# A learner reports one loss for ten steps, and none around the NaN example. The syncer needs eight to notice a rise.
+NUM_USUAL_STEPS = 200
 
 
 class Site:
@@ -94,6 +96,7 @@ def test_advice_of_the_summary_repairs_a_run_that_was_left_alone(sites):
     site.await_status(lambda status: status.skipped_batches, "the NaN example was skipped")
     (site.path / "faulty").touch()
     site.await_status(lambda status: status.evictions, "the eviction")
+    site.await_status(lambda status: status.outer_step >= NUM_USUAL_STEPS, "the loss had a usual level")
     (site.path / "spike").touch()
     spike = site.await_status(lambda status: status.lasting_spike, "the spike was found")
     site.await_status(
