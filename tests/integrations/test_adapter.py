@@ -60,6 +60,25 @@ def test_logging_summary_metrics_does_not_end_training(tmp_path, scripted):
     assert not any("eval_of_global_model" in logs for logs in trainer.state.log_history)
 
 
+def test_syncer_is_not_told_the_loss_that_trainer_logs_in_place_of_nan(tmp_path, scripted):
+    logged, reported = [], []
+
+    class Spoil(TrainerCallback):
+        def on_step_begin(self, args, state, control, model, **kwargs):
+            if state.global_step == 3:
+                model.lm_head.weight.data.fill_(torch.nan)
+
+        def on_log(self, args, state, control, logs, **kwargs):
+            if "loss" in logs:
+                logged.append(logs["loss"])
+                reported.append(adapter(trainer)._loss.get())
+
+    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), Spoil(), max_steps=6, logging_steps=2)
+    trainer.train()
+    assert logged[0] > logged[1] > logged[2] == 0
+    assert reported == pytest.approx([logged[0]] * 3)
+
+
 def test_callback_synchronizes_a_loop_that_is_not_a_trainer(tmp_path, scripted):
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

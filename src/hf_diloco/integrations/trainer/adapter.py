@@ -268,7 +268,7 @@ class TrainerAdapter:
             if is_global is not None:
                 added = {OF_GLOBAL_MODEL: int(is_global)}
         elif member is not None:
-            self._loss.put(logs.get("loss"))
+            self._loss.put_logged(logs.get("loss"))
             added = member.learner.metrics()
             if logs.get("learning_rate"):
                 added["learning_rate"] = logs["learning_rate"] * member.learner.schedule.rate_factor

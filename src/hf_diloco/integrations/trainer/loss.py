@@ -22,8 +22,20 @@ class RecentLoss(LateLoss):
         super().__init__()
         self._sum: Tensor | float = 0.0
         self._num_steps = 0
-        if trainer.args.logging_strategy != IntervalStrategy.STEPS or trainer.state.logging_steps > _WINDOW_STEPS:
-            hooks.override(trainer, "training_step", self._training_step)
+        self._sum_since_log: Tensor | float = 0.0
+        logs_by_steps = trainer.args.logging_strategy == IntervalStrategy.STEPS
+        self._logs_often = logs_by_steps and trainer.state.logging_steps <= _WINDOW_STEPS
+        hooks.override(trainer, "training_step", self._training_step)
+
+    def put_logged(self, loss: object) -> None:
+        """Record a loss that Trainer has logged, unless the loss of one of its batches was NaN or infinite.
+
+        Trainer's ``logging_nan_inf_filter`` then logs a finite value as low as 0, which would hide a spike.
+        """
+        if isinstance(loss, int | float):
+            # The product is 0 or NaN. Testing the sum instead would wait for the device.
+            self.put(loss + 0 * self._sum_since_log)
+            self._sum_since_log = 0.0
 
     def step(self) -> float | None:
         """Count an optimizer step and return the loss to display."""
@@ -36,5 +48,8 @@ class RecentLoss(LateLoss):
 
     def _training_step(self, original: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
         loss = original(*args, **kwargs)
-        self._sum = self._sum + loss.detach().float()
+        value = loss.detach().float()
+        self._sum_since_log = self._sum_since_log + value
+        if not self._logs_often:
+            self._sum = self._sum + value
         return loss
