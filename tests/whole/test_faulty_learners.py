@@ -5,7 +5,7 @@ import threading
 
 import pytest
 import torch
-from children import wait_until
+from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, World, make_model, parameters, train, wait_for_merges
 from sharded_world import ShardedWorld
 from simulate import test_replay
@@ -56,6 +56,24 @@ def test_learner_that_stays_faulty_is_excluded_and_named(tmp_path, syncer_shards
     assert sum(line["learner_ids"] == [2] for line in world.tape("warning")) >= 2
     assert {line["learner_id"] for line in world.tape("reset")} == {2}
     assert float(parameters(world.models[0]).norm()) < 100
+
+
+@pytest.mark.fast
+def test_learner_that_leaves_just_after_a_reset_is_asked_again_for_its_rejected_steps(tmp_path):
+    world = World(tmp_path, num_fragments=1, sync_every=200)
+    learner = world.learner(0, steps=ENDLESS)
+    learner.join()
+    world.models[0][0].weight.data.fill_(torch.nan)
+    for _ in range(200):
+        learner.step(tokens=1)
+    wait_until(lambda: learner.step(tokens=1) and world.models[0][0].weight.isfinite().all(), "the reset")
+    world.models[0][0].weight.data.add_(0.01)
+    learner.step(tokens=1)
+    assert learner.drain("done", DEADLINE_SECONDS)
+    learner.leave("done")
+    world.syncer.stop()
+    world.join()
+    assert world.accounts()[0]["tokens_merged"] == 1
 
 
 @pytest.mark.fast

@@ -23,6 +23,7 @@ _USABLE_SHARE = 0.75
 class _Departure(NamedTuple):
     member: Member
     waits_until: float
+    repeated: set[int]  # These fragments were requested a second time.
 
 
 class Departures:
@@ -49,14 +50,14 @@ class Departures:
         fragment_seconds = max(self._traffic.upload_seconds(member), download_seconds) + self._merge_seconds.get()
         delivery_seconds = len(member.fragments) * fragment_seconds + member.return_trip_seconds.get()
         waits_until = now + _USABLE_SHARE * (seconds - delivery_seconds)
-        self._leaving[member.learner_id] = _Departure(member, waits_until)
+        self._leaving[member.learner_id] = _Departure(member, waits_until, set())
         self._gathered.add(member.learner_id)
         all_announced_at = now + max(map(_seconds_to_announce, self._still_training()), default=0.0)
         self._delivers_at = min(self._delivers_at, waits_until, all_announced_at)
 
     def advance(self, now: float) -> None:
         """Begin the deliveries of the learners that have waited long enough."""
-        for learner_id, (member, _) in list(self._leaving.items()):
+        for learner_id, (member, _, _) in list(self._leaving.items()):
             if member.connection is not Connection.LEAVING or self._members.get(learner_id) is not member:
                 del self._leaving[learner_id]
                 self._gathered.discard(learner_id)
@@ -66,6 +67,13 @@ class Departures:
             self._leaving[learner_id].member.begin_delivery(now)
         self._gathered.clear()
         self._delivers_at = math.inf
+
+    def repeat(self, learner_id: int, fragment_index: int) -> None:
+        """Request a fragment again from a learner that leaves. This works only once."""
+        departure = self._leaving.get(learner_id)
+        if departure is not None and learner_id not in self._gathered and fragment_index not in departure.repeated:
+            departure.repeated.add(fragment_index)
+            departure.member.to_merge.add(fragment_index)
 
     def delivering(self) -> list[Member]:
         """Return the leaving learners whose delivery has begun."""

@@ -255,6 +255,11 @@ class Rounds:
             self._repeated.add(fragment_index)
             self._due[fragment_index] = round.outer_step
 
+    def repeat_delivery(self, learner_id: int, fragment_index: int, now: float) -> list[Action]:
+        """Follow a rejected update with another if its learner leaves, because no later one would include its steps."""
+        self._departures.repeat(learner_id, fragment_index)
+        return self._next_actions(now)
+
     def set_reachable(self, learner_id: int, fragment_indices: Sequence[int], is_up: bool, now: float) -> list[Action]:
         """Record that a learner connected to or disconnected from the shard that owns these fragments."""
         if (member := self.members.get(learner_id)) is not None:
