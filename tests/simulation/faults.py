@@ -190,15 +190,18 @@ def stop_run(world: World, run: Run) -> None:
         return
     for service in (run.syncer, *run.learners):
         service.disable_restarts()
-    running = [script for service, script in run.learners.items() if service.is_running]
-    began_at = scheduler.now
+    running = [service for service in run.learners if service.is_running]
+    began_at, timeout_seconds = scheduler.now, 100 * max(world.scenario.step_seconds, 1)
     try:
-        hf_diloco("stop", run.path, timeout_seconds=100 * max(world.scenario.step_seconds, 1))
+        hf_diloco("stop", run.path, timeout_seconds=timeout_seconds)
     except DiLoCoError as error:
         if "has died" not in str(error):  # of an earlier fault
             raise
+    if scheduler.now >= began_at + timeout_seconds:
+        # Two uploads on a slowed link can outlast the timeout. Its steps must still be merged or reported as lost.
+        running = [service for service in running if service.name not in network.slowdowns]
     if run.status().state == "stopped" and run.options["on_arrival"] == "carry":
-        run.safe_marks.update(mark for script in running for mark in script.marks)
+        run.safe_marks.update(mark for service in running for mark in run.learners[service].marks)
     if run.syncer.process and any("The global model is in" in text for text in run.syncer.process.output):
         check_result(run, began_at)
     run.start()
