@@ -1,7 +1,7 @@
 """Tests that the race tunes and compares its systems fairly."""
 
 import importlib
-import re
+import math
 
 import pytest
 from benchmark_runs import BENCHMARKS
@@ -15,15 +15,36 @@ def race(monkeypatch):
     return importlib.import_module("race")
 
 
-def test_all_systems_get_the_best_rate_of_one_machine_and_only_torchft_is_tuned_further(race):
+@pytest.fixture
+def scenario(race):
+    return importlib.import_module("race_scenario")
+
+
+def test_all_systems_get_the_best_rate_and_warm_up_of_one_machine_and_only_torchft_is_tuned_further(race, scenario):
     def measure(entry):
         assert entry.seed != race.SEED
         assert entry.system in (race.ALONE, "torchft, DiLoCo")
-        loss = abs(entry.settings["learning_rate"] - 2e-3) + abs(entry.settings.get("momentum", 0) - 0.8)
+        rate, warmup_share = entry.settings["learning_rate"], entry.settings["warmup_share"]
+        # In this valley, a higher rate helps only together with a longer warm-up.
+        loss = abs(math.log(rate / 0.016)) + 10 * abs(math.log(warmup_share / rate / 50))
         return race.Result(entry, "", loss)
 
-    assert {race.tune(system, 200, measure)["learning_rate"] for system in race.SYSTEMS} == {2e-3}
-    assert race.tune("torchft, DiLoCo", 200, measure)["momentum"] == 0.8
+    tuned = [race.tune(system, scenario.FAST, 200, measure) for system in race.SYSTEMS]
+    assert {(settings["learning_rate"], settings["warmup_share"]) for settings in tuned} == {(0.016, 0.8)}
+
+
+def test_torchft_gets_the_interval_that_is_most_efficient_on_each_link(race, scenario):
+    def measure(entry):
+        return race.Result(entry, "", 400 / entry.steps + entry.settings.get("interval", 0) / 200)
+
+    fast, slow, very_slow = (race.tune("torchft, DiLoCo", links, 400, measure) for links in scenario.LINKS)
+    assert fast["interval"] < slow["interval"] < very_slow["interval"]
+
+
+def test_model_takes_20_steps_to_upload_on_the_slowest_link(race, scenario):
+    num_bits = 16 * importlib.import_module("race_systems").num_parameters()
+    upload_seconds = num_bits / (scenario.LINKS[scenario.VERY_SLOW].mbps * 1e6)
+    assert round(upload_seconds / scenario.STEP_SECONDS) == 20
 
 
 def test_all_systems_get_the_same_kills_which_depend_on_the_seed(race):
@@ -36,6 +57,24 @@ def test_all_systems_get_the_same_kills_which_depend_on_the_seed(race):
     assert kills_of("1") != kills_of("2")
 
 
+def test_system_that_needs_hours_is_extrapolated_from_its_step_time_and_marked(race, scenario):
+    def measure(entry):
+        if not entry.links:
+            return race.Result(entry, "", 2.0)
+        assert (entry.steps, entry.num_kills) == (4, 0)
+        return race.Result(entry, "", 8.0, num_batches=20, overrun_seconds=10 * 19.4)  # ten passes of 20 s
+
+    results = race.race(race.parse_options(["--systems", "DDP", "--links", scenario.VERY_SLOW]), measure)
+    assert race.table(results, measure).endswith("| DDP (extrapolated) | 8,005 |  | 2.000 | 0.03 |")
+
+
+def test_retained_work_shows_a_loss_and_ends_with_the_run(race):
+    runs = importlib.import_module("race_runs")
+    retained = [runs.Retained(*record) for record in [(101.2, 6), (101.8, 30), (103.5, 15), (109, 60)]]
+    curve = runs.retained_curve(retained, race.Entry("DDP", {}, 10, 1), began_at=100, seconds=5)
+    assert curve == [[0, 0], [1.8, 0.5], [3.5, 0.25], [5, 1]]
+
+
 def test_kills_that_would_overlap_are_refused(race, capsys):
     with pytest.raises(SystemExit):
         race.parse_options(["--steps", "100"])
@@ -44,7 +83,7 @@ def test_kills_that_would_overlap_are_refused(race, capsys):
 
 @pytest.mark.parametrize(("since_kill", "away_seconds"), [(-1, 0), (5, 5), (30, 20)])
 def test_machine_time_omits_only_the_wait_for_a_replacement(race, since_kill, away_seconds):
-    entry = race.Entry("DDP", {}, 400, 1, race.FAST, num_kills=1)
+    entry = race.Entry("DDP", {}, 400, 1, "fast", num_kills=1)
     seconds = entry.kills[0].at + since_kill
     assert entry.machine_seconds(seconds) == pytest.approx(3 * seconds - away_seconds)
 
@@ -54,7 +93,7 @@ def test_efficiency_counts_the_time_of_one_machine_for_the_same_loss_and_seed(ra
     def measure(entry):
         return race.Result(entry, "", entry.seed + 400 / entry.steps)
 
-    result = race.Result(race.Entry("DDP", {}, 400, 1, race.FAST, num_kills=5), "", loss, seconds=300)
+    result = race.Result(race.Entry("DDP", {}, 400, 1, "fast", num_kills=5), "", loss, seconds=300)
     assert race.efficiency(result, measure) == pytest.approx(seconds_alone / 800)
 
 
@@ -74,20 +113,21 @@ def test_result_of_other_code_is_measured_again_and_replaced(race, monkeypatch, 
 
 
 def test_pages_show_every_timed_result_and_none_was_disturbed(race):
-    stored = race.read_results(race.RESULTS)
-
-    def measure(entry):
-        return next(result for result in stored if result.entry == entry)
-
+    stored, measure = race.read_results(race.RESULTS), race.stored_run
     results = race.race(race.parse_options([]), measure)
     assert race.table(results, measure) in (race.RESULTS.parents[2] / "docs" / "benchmarks.md").read_text("utf-8")
     assert len(results) == sum(result.entry.links is not None for result in stored)
     for result in results:
         assert result.overslept_seconds < 0.01 * result.entry.machine_seconds(result.seconds)
 
-    efficiencies = {(one.entry.links, one.entry.system): race.efficiency(one, measure) for one in results}
-    headline = [(race.SLOW, system) for system in (race.OURS, "DDP", "torchft, DiLoCo")]
-    headline += [(race.FAST, system) for system in (race.OURS, "DDP", "torchft, every step")]
-    paragraphs = (BENCHMARKS.parent / "README.md").read_text("utf-8").split("\n\n")
-    (claim,) = [paragraph for paragraph in paragraphs if "five crashes" in paragraph]
-    assert re.findall(r"(\d+) %", claim) == [f"{100 * efficiencies[key]:.0f}" for key in headline]
+
+def test_readme_shows_every_mode_of_every_system_on_every_link(race):
+    results = race.race(race.parse_options([]), race.stored_run)
+    readme = (BENCHMARKS.parent / "README.md").read_text("utf-8").replace("*", "")
+    for system in race.SYSTEMS.keys() - {"DDP, instant starts"}:
+        cells = [
+            f"{100 * race.efficiency(result, race.stored_run):.0f} %" + " (extrapolated)" * result.is_extrapolated
+            for result in results
+            if result.entry.system == system
+        ]
+        assert f"{system} | {' | '.join(cells)} |" in readme

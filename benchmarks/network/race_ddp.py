@@ -19,7 +19,8 @@ import torch.distributed as dist
 from emulated_hosts import Hosts
 from emulated_path import far_address
 from race_machine import Machine, backward, save
-from race_scenario import MACHINES, PORT, SERVER, SERVER_ADDRESS, Entry
+from race_machine import read_retained as read_retained
+from race_scenario import BATCHES_PER_STEP, MACHINES, PORT, SERVER, SERVER_ADDRESS, Entry
 from torch.distributed import run as torchrun
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -63,6 +64,7 @@ def train(entry: Entry) -> None:
     def save_checkpoint(step: int) -> None:
         if dist.get_rank() == 0 and step % entry.settings["checkpoint_steps"] == 0:
             save((step, machine.state_dict()), _CHECKPOINT)
+            machine.record_retained(step * BATCHES_PER_STEP)
 
     for step in range(first_step, entry.steps):
         blocks = machine.blocks_of(step, dist.get_rank(), dist.get_world_size())

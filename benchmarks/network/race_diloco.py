@@ -1,6 +1,6 @@
 """hf-diloco for race.py: a Trainer with the callback under `accelerate launch`. This file is also the training script.
 
-A replacement has no checkpoint, so its optimizer starts anew.
+A replacement has no checkpoint, so its optimizer starts from the run's summary.
 """
 
 from __future__ import annotations
@@ -8,18 +8,21 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 from accelerate.utils import extract_model_from_parallel
 from emulated_hosts import CLI, Hosts
-from race_machine import BATCH_SIZE, BLOCKS_PER_STEP, WARMUP_STEPS, Machine, warm_up
+from race_machine import BATCH_SIZE, BLOCKS_PER_STEP, Machine, Retained, warm_up
 from race_scenario import BATCHES_PER_STEP, MACHINES, SERVER, SERVER_ADDRESS, Entry
 from torch import Tensor, nn
 from torch.utils.data import StackDataset
 from transformers import Trainer, TrainingArguments
 
 from hf_diloco import DiLoCoCallback
+from hf_diloco.storage.events import Layout, Round, Start
+from hf_diloco.storage.tape import read_events
 
 _IMPORT_DEADLINE_SECONDS = 600
 
@@ -42,6 +45,20 @@ def start_machine(hosts: Hosts, index: int, entry: Entry) -> None:
     hosts.release(index)
 
 
+def read_retained(directory: Path) -> list[Retained]:
+    """Return the merged batches after each merge on the event tape, as the mean over the fragments."""
+    events = list(read_events(directory / "run" / "tape.jsonl"))
+    start = next(event for event in events if isinstance(event, Start))
+    layout = next(event for event in events if isinstance(event, Layout))
+    tape_began_at = start.time - start.seconds - time.time() + time.monotonic()
+    retained, num_examples = [], 0.0
+    for event in events:
+        if isinstance(event, Round):
+            num_examples += sum(one.examples for one in event.participants) / layout.num_fragments
+            retained.append(Retained(tape_began_at + event.seconds, num_examples / BATCH_SIZE))
+    return retained
+
+
 def train(entry: Entry) -> None:
     # Its RPC helper starts while the script loads its model.
     callback = DiLoCoCallback()
@@ -58,7 +75,7 @@ def train(entry: Entry) -> None:
         per_device_train_batch_size=BATCH_SIZE,
         gradient_accumulation_steps=BATCHES_PER_STEP,
         learning_rate=entry.settings["learning_rate"],
-        warmup_steps=WARMUP_STEPS,
+        warmup_steps=entry.warmup_steps,
         seed=entry.seed,
         save_strategy="no",
         use_cpu=True,

@@ -6,9 +6,9 @@ emulated hosts share.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,13 +21,14 @@ from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, START_SECONDS, Entry
 from torch import Tensor, nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
-BLOCK_SIZE, BATCH_SIZE = 32, 2
+sys.path.append(str(Path(__file__).parents[1] / "quality"))
+from quality_tasks import TASKS, dataset
+
+TASK = TASKS["bpe"]
+BATCH_SIZE = 2
 BLOCKS_PER_STEP = BATCH_SIZE * BATCHES_PER_STEP
-WARMUP_STEPS = 20
 _BACKWARD_SHARE = 2 / 3
-_SNAPSHOT_SECONDS = 12
-_NUM_HELD_OUT = 512
-_TEXT_BYTES = 2_000_000
+_NUM_TRAINING_BLOCKS, _NUM_HELD_OUT = 50_000, 1024
 
 
 class Pass(NamedTuple):
@@ -39,20 +40,24 @@ class Pass(NamedTuple):
     overslept_seconds: float
 
 
+class Retained(NamedTuple):
+    """How many batches the shared model contained at some time. A kill of any one machine would not lose them."""
+
+    at: float
+    num_batches: float
+
+
 @cache
 def load_blocks() -> tuple[Tensor, Tensor]:
-    """Return training and held-out blocks of bytes from the source of `torch.nn`. They share no file."""
-    files = [path.read_bytes() for path in Path(nn.__file__).parent.rglob("*.py")]
-    texts = sorted(files, key=lambda text: hashlib.sha256(text).digest())
-    parts = b"".join(text for index, text in enumerate(texts) if index % 5)[:_TEXT_BYTES], b"".join(texts[::5])
-    training, held_out = (torch.tensor(bytearray(part)).unfold(0, BLOCK_SIZE, BLOCK_SIZE) for part in parts)
-    return training, held_out[:: len(held_out) // _NUM_HELD_OUT][:_NUM_HELD_OUT]
+    """Return training and held-out blocks of BPE tokens, from the English text of the quality benchmarks."""
+    (training, _), (held_out, _) = dataset(TASK)
+    return training[:_NUM_TRAINING_BLOCKS].contiguous(), held_out[:_NUM_HELD_OUT].contiguous()
 
 
 def make_model(seed: int) -> LlamaForCausalLM:
     torch.manual_seed(seed)
     config = LlamaConfig(
-        vocab_size=256, hidden_size=128, intermediate_size=384, num_hidden_layers=2, num_attention_heads=4,
+        vocab_size=TASK.vocab_size, hidden_size=96, intermediate_size=512, num_hidden_layers=2, num_attention_heads=3,
         tie_word_embeddings=True, use_cache=False,
     )  # fmt: skip
     return LlamaForCausalLM(config)
@@ -85,6 +90,17 @@ def save(value: object, path: str) -> None:
     unfinished.replace(path)
 
 
+def _append(suffix: str, record: Pass | Retained) -> None:
+    with open(f"{os.getpid()}.{suffix}", "a", encoding="utf-8") as file:
+        file.write(json.dumps(record) + "\n")
+
+
+def read_retained(directory: Path) -> list[Retained]:
+    """Return what the processes of a run have recorded with `Machine.record_retained`."""
+    lines = [line for path in directory.glob("*.retained") for line in path.read_text().splitlines()]
+    return sorted(Retained(*json.loads(line)) for line in lines)
+
+
 def _sleep_until(deadline: float) -> float:
     """Sleep, and return how late the process woke up."""
     seconds = deadline - time.monotonic()
@@ -99,15 +115,14 @@ class Machine:
 
     def __init__(self, entry: Entry) -> None:
         self._entry = entry
-        self._started_at = time.monotonic()
-        self._snapshot_period = 0
+        started_at = time.monotonic()
         self.model = make_model(entry.seed)
         rate = entry.settings["learning_rate"]
         self.optimizer = torch.optim.AdamW(self.model.parameters(), rate, weight_decay=0.0, fused=True)
         blocks, _ = load_blocks()
         self.blocks = blocks[torch.randperm(len(blocks))]
         if entry.links:
-            _sleep_until(self._started_at + entry.settings.get("start_seconds", START_SECONDS))
+            _sleep_until(started_at + entry.settings.get("start_seconds", START_SECONDS))
 
     def blocks_of(self, step: int, rank: int, world_size: int) -> Tensor:
         """Return one rank's part of a step of the recipe."""
@@ -115,8 +130,9 @@ class Machine:
 
     def step(self, position: float) -> None:
         """Update the model, at a position in Trainer's linear schedule."""
-        decay = (self._entry.steps - position) / max(self._entry.steps - WARMUP_STEPS, 1)
-        factor = position / WARMUP_STEPS if position < WARMUP_STEPS else max(decay, 0)
+        warmup_steps = self._entry.warmup_steps
+        decay = (self._entry.steps - position) / max(self._entry.steps - warmup_steps, 1)
+        factor = position / warmup_steps if position < warmup_steps else max(decay, 0)
         self.optimizer.param_groups[0]["lr"] = self._entry.settings["learning_rate"] * factor
         self.optimizer.step()
         self.optimizer.zero_grad()
@@ -140,20 +156,15 @@ class Machine:
             return
         began_at, num_batches = time.monotonic(), len(blocks) // BATCH_SIZE
         ends_at = began_at + num_batches * BATCH_SECONDS
-        self._take_snapshot(began_at)
         if meanwhile:
             meanwhile()
         overslept_seconds = _sleep_until(ends_at - _BACKWARD_SHARE * BATCH_SECONDS)
         yield
         overslept_seconds += _sleep_until(ends_at)
-        with open(f"{os.getpid()}.passes", "a", encoding="utf-8") as file:
-            file.write(json.dumps(Pass(began_at, time.monotonic(), num_batches, overslept_seconds)) + "\n")
+        _append("passes", Pass(began_at, time.monotonic(), num_batches, overslept_seconds))
 
-    def _take_snapshot(self, now: float) -> None:
-        period = int(now / _SNAPSHOT_SECONDS)
-        if period != self._snapshot_period:
-            self._snapshot_period = period
-            save((now, self.model.state_dict()), f"{period:09}-{self._started_at:015.4f}.snapshot")
+    def record_retained(self, num_batches: float) -> None:
+        _append("retained", Retained(time.monotonic(), num_batches))
 
     def finish(self) -> None:
         save((time.monotonic(), self.model.state_dict()), f"{os.getpid()}.model")

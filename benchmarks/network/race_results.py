@@ -25,7 +25,8 @@ class Result:
         overrun_seconds: How much longer the batches took than they were set to, which includes waiting for gradients.
         overslept_seconds: How late the batches woke from their sleep. It shows whether the cores were busy.
         num_bytes: The traffic on the machines' links in both directions, including packet headers.
-        curve: Pairs of the clock and the held-out loss of the oldest training process's model.
+        retained: Pairs of the clock and the share of the recipe's batches that the shared model contained.
+        is_extrapolated: Whether the result is calculated from a run of a few steps. Such a result is not stored.
     """
 
     entry: Entry
@@ -37,7 +38,8 @@ class Result:
     overrun_seconds: float = 0.0
     overslept_seconds: float = 0.0
     num_bytes: int = 0
-    curve: list[list[float]] = field(default_factory=list)
+    retained: list[list[float]] = field(default_factory=list)
+    is_extrapolated: bool = False
 
 
 def read_results(path: Path) -> list[Result]:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import gc
 import itertools
 import json
+import math
 import time
 from pathlib import Path
 from types import ModuleType
 
 import torch
 from emulated_hosts import Hosts, emulated_hosts
-from race_machine import Pass, held_out_loss, warm_up
+from race_machine import Pass, Retained, held_out_loss, warm_up
 from race_results import Result
 from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, LINKS, MACHINES, SERVER, Entry
 
@@ -21,7 +22,7 @@ PAUSE_SECONDS = 0.5
 
 def _drive(system: ModuleType, hosts: Hosts, entry: Entry, began_at: float) -> None:
     """Start, kill and replace the machines until one of them has saved the model."""
-    patience_seconds = 300 + entry.steps * BATCHES_PER_STEP * BATCH_SECONDS
+    patience_seconds = 600 + entry.steps * BATCHES_PER_STEP * BATCH_SECONDS
 
     def has_model() -> bool:
         return any(hosts.directory.glob("*.model"))
@@ -50,17 +51,17 @@ def _read_passes(path: Path) -> list[Pass]:
     return [Pass(*json.loads(line)) for line in path.read_text().splitlines()]
 
 
-def _curve(directory: Path, began_at: float) -> list[list[float]]:
-    """Evaluate the snapshot of the oldest process in each period. A new one may not have the model yet."""
-    points = []
-    for _, paths in itertools.groupby(sorted(directory.glob("*.snapshot")), lambda path: path.name.partition("-")[0]):
-        taken_at, weights = torch.load(next(paths))
-        points.append([round(taken_at - began_at, 1), held_out_loss(weights)])
-    return points
+def retained_curve(retained: list[Retained], entry: Entry, began_at: float, seconds: float) -> list[list[float]]:
+    """Return the retained share of the recipe at its last change in each second of the run."""
+    points = {0: [0.0, 0.0]}
+    for at, num_batches in retained:
+        clock = min(at - began_at, seconds)
+        points[math.ceil(clock)] = [round(clock, 1), round(num_batches / (entry.steps * BATCHES_PER_STEP), 3)]
+    return list(points.values())
 
 
 def run(system: ModuleType, entry: Entry, source: str, directory: Path) -> Result:
-    """Train with the module of a system, which has the functions ``prepare`` and ``start_machine``."""
+    """Train with the module of a system, which has ``prepare``, ``start_machine`` and ``read_retained``."""
     warm_up()
     # Collections in the forked processes would copy the pages that they share.
     gc.freeze()
@@ -86,5 +87,5 @@ def run(system: ModuleType, entry: Entry, source: str, directory: Path) -> Resul
         overrun_seconds=round(sum(one.ended_at - one.began_at for one in passes) - num_batches * BATCH_SECONDS, 1),
         overslept_seconds=round(sum(one.overslept_seconds for one in passes), 1),
         num_bytes=num_bytes,
-        curve=[*_curve(directory, began_at), [seconds, loss]],
+        retained=retained_curve(system.read_retained(directory), entry, began_at, seconds),
     )

@@ -12,13 +12,14 @@ from emulated_path import Link, far_address
 MACHINES, SERVER = (0, 1, 2), 3
 PORT = 29500
 SERVER_ADDRESS = f"{far_address(SERVER)}:{PORT}"
-FAST, SLOW = "fast", "100 Mbit/s"
+FAST, SLOW, VERY_SLOW = "fast", "100 Mbit/s", "1 Mbit/s"
 # Each host has its own link, so a round trip between two hosts takes twice as long as that of a link.
-LINKS = {FAST: None, SLOW: Link(100, 25)}
+LINKS = {FAST: None, SLOW: Link(100, 25), VERY_SLOW: Link(1, 25)}
 
 # Both two and three machines can divide this many batches evenly.
 BATCHES_PER_STEP = 6
 BATCH_SECONDS = 0.3
+STEP_SECONDS = BATCHES_PER_STEP * BATCH_SECONDS / len(MACHINES)  # All machines share this step.
 AWAY_SECONDS = 20.0
 START_SECONDS = 5.0
 _EARLIEST_KILL, _LATEST_KILL = 0.55, 0.85
@@ -52,6 +53,10 @@ class Entry:
         return json.dumps(asdict(self))
 
     @property
+    def warmup_steps(self) -> int:
+        return round(self.settings["warmup_share"] * self.steps)
+
+    @property
     def kills(self) -> list[Kill]:
         return draw_kills(self.steps, self.seed, self.num_kills)
 
@@ -68,7 +73,7 @@ def draw_kills(steps: int, seed: int, num_kills: int) -> list[Kill]:
         ValueError: A machine would be killed before the previous one is training again.
     """
     generator = random.Random(f"kills {seed}")
-    shortest_seconds = steps * BATCHES_PER_STEP * BATCH_SECONDS / len(MACHINES)
+    shortest_seconds = steps * STEP_SECONDS
     kills: list[Kill] = []
     for part in range(num_kills):
         at = (part + generator.uniform(_EARLIEST_KILL, _LATEST_KILL)) * shortest_seconds / num_kills
