@@ -47,10 +47,9 @@ def test_faulty_learner_benchmark_runs(tmp_path):
 
 
 def test_families_benchmark_runs(tmp_path):
-    output = run_benchmark("families.py --only 'Tiny OPT' --rates 0.006 --results new.jsonl", tmp_path)
-    loss_alone, change_percent = figures(output, r"^Tiny OPT \| 0.006 \| # \| # %")
-    assert 0 < loss_alone < 0.6 * UNTRAINED_LOSS
-    assert abs(change_percent) < 15
+    output = run_benchmark("families.py --only 'Tiny OPT' --results new.jsonl", tmp_path)
+    without, divided = (figures(output, rf"learners, {name} \| # %")[0] for name in ("no acc.*", "an acc.* of 3"))
+    assert divided < 5 < without
 
 
 def test_replacements_benchmark_meets_its_target(tmp_path):
@@ -151,7 +150,7 @@ def test_race_benchmark_runs(tmp_path):
     output = run_benchmark(f"race.py {options}", tmp_path)
     for system in ("DDP", "hf-diloco"):
         paused_percent, loss, efficiency = figures(output, rf"{system} \| \d+ \| #% \| # \| #")
-        assert loss < UNTRAINED_LOSS
+        assert loss < math.log(4096)  # the size of the vocabulary
         assert 0 < efficiency < 1
         assert 0 < paused_percent < 100
 

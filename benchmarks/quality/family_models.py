@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 import torch
-from quality_tasks import SEQUENCE_LENGTH, Examples, Learner, Task, held_out
+from quality_tasks import SEQUENCE_LENGTH, Examples, Learner, Task
 from torch import Tensor
 from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -34,15 +35,38 @@ FAMILIES: dict[str, dict[str, Any]] = {
         "num_hidden_layers": 1,
     },
 }
+_NUM_SUCCESSORS = 8
+_NUM_CHAINS, _NUM_HELD_OUT_CHAINS = 30_000, 2000
+
+
+@cache
+def chains(vocab_size: int) -> list[Examples]:
+    """Return training and held-out examples of a Markov chain, in which each token has one of a few successors."""
+    generator = torch.Generator().manual_seed(0)
+    successors = torch.randint(vocab_size, (vocab_size, _NUM_SUCCESSORS), generator=generator)
+    tokens = torch.randint(vocab_size, (_NUM_CHAINS, SEQUENCE_LENGTH + 1), generator=generator)
+    for at in range(SEQUENCE_LENGTH):
+        choices = torch.randint(_NUM_SUCCESSORS, (_NUM_CHAINS,), generator=generator)
+        tokens[:, at + 1] = successors[tokens[:, at], choices]
+    return [(rows[:, :-1], rows[:, 1:]) for rows in (tokens[_NUM_HELD_OUT_CHAINS:], tokens[:_NUM_HELD_OUT_CHAINS])]
 
 
 class FamilyLearner(Learner):
     """Trains a model of another family in place of the task's Llama, also without dropout."""
 
     def __init__(
-        self, task: Task, data: Iterator[Examples], *, family: str, seed: int, lr: float, warmup_share: float
+        self,
+        task: Task,
+        data: Iterator[Examples],
+        held_out: Examples,
+        *,
+        family: str,
+        seed: int,
+        lr: float,
+        warmup_share: float,
     ) -> None:
         super().__init__(task, data, seed=seed, lr=lr)
+        self._held_out = held_out
         torch.manual_seed(seed)
         config = AutoConfig.for_model(vocab_size=task.vocab_size, **_SHARED | FAMILIES[family])
         self.model = AutoModelForCausalLM.from_config(config).eval()
@@ -61,7 +85,7 @@ class FamilyLearner(Learner):
 
     @torch.no_grad()
     def held_out_loss(self) -> float:
-        return float(self._loss(*held_out(self._task)))
+        return float(self._loss(*self._held_out))
 
     def _loss(self, inputs: Tensor, targets: Tensor) -> Tensor:
         return torch.nn.functional.cross_entropy(self.model(inputs).logits.flatten(0, 1), targets.flatten())

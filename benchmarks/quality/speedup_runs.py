@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import torch
 from failures import Failures, Period
-from family_models import FamilyLearner
+from family_models import FamilyLearner, chains
 from post_training import METHODS
 from quality_runs import Setup
-from quality_tasks import TASKS, Examples, Learner, dataset
+from quality_tasks import TASKS, Examples, Learner, dataset, held_out
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
@@ -43,9 +43,10 @@ class Recipe:
     num_steps: int = 800
     uses_sgd: bool = False
     batch_size: int = BATCH_SIZE
-    # A model of family_models.py replaces the task's. Only such a model can have another warm-up.
+    # A model of family_models.py replaces the task's. Only such a model can have another warm-up, or read chains.
     family: str | None = None
     warmup_share: float = 0.05
+    reads_chains: bool = False
 
     @property
     def seconds(self) -> float:
@@ -105,7 +106,8 @@ class SgdLearner(Learner):
 def make_learner(recipe: Recipe, seed: int) -> Learner:
     """Return a learner whose next step trains on the examples at its ``positions``."""
     task = replace(TASKS[recipe.task], num_steps=recipe.num_steps, num_held_out=1024)
-    inputs, targets = dataset(task)[0]
+    training, evaluation = chains(task.vocab_size) if recipe.reads_chains else (dataset(task)[0], held_out(task))
+    inputs, targets = training
     order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(seed))
 
     def batches() -> Iterator[Examples]:
@@ -115,7 +117,7 @@ def make_learner(recipe: Recipe, seed: int) -> Learner:
 
     if recipe.family:
         learner = FamilyLearner(
-            task, batches(), family=recipe.family, seed=seed, lr=recipe.lr, warmup_share=recipe.warmup_share
+            task, batches(), evaluation, family=recipe.family, seed=seed, lr=recipe.lr, warmup_share=recipe.warmup_share
         )
     else:
         kind = SgdLearner if recipe.uses_sgd else METHODS.get(task.post_training, Learner)
