@@ -51,6 +51,8 @@ def test_docs_match_the_recorded_results(quality, script, page):
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read(page)))
     if script == "regimes":
         tables["ablation"] = quality.ablation_table(quality.Results(quality.RESULTS))
+    else:
+        tables |= importlib.import_module("families").stored_tables()
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
@@ -60,8 +62,7 @@ def test_plot_matches_the_recorded_results(quality):
 
 def test_pages_show_the_stored_result_of_the_whole_job():
     result = json.loads(read("benchmarks/network/whole_job_results.json"))
-    row = "steps of {step_seconds:g} s and uploads of {upload_seconds:.1f} s | 2 | {speedup:.1f} | {percent:.0f} % |"
-    assert row.format(**result, percent=100 * result["share"]) in read("README.md")
+    assert "SmolLM2-135M with LoRA at a speedup of {speedup:.1f}.".format(**result) in read("README.md")
     text = "is {speedup:.2f}.** The held-out loss falls from {base_loss:.3f} to {loss:.3f}, against {loss_alone:.3f}"
     assert text.format(**result) in read("docs/benchmarks.md")
 

@@ -145,7 +145,6 @@ def cells(row: Row, runs: Runs) -> dict[str, str]:
     job = row.job
     records = [record for _, record in sorted(runs.stored(job).items())]
     shared = {
-        "Release": records[0].release,
         "Interval": f"{statistics.mean(record.outcome.mean_interval for record in records):.0f}",
         "Share of the recipe": ", ".join(f"{record.share:.2f}" for record in records),
     }
