@@ -48,8 +48,11 @@ def test_model_takes_20_steps_to_upload_on_the_slowest_link(race, scenario):
 
 
 def test_all_systems_get_the_same_kills_which_depend_on_the_seed(race):
+    def measure(entry):
+        return race.Result(entry, "", 2.0, num_batches=entry.steps * race.BATCHES_PER_STEP)
+
     def kills_of(seed):
-        results = race.race(race.parse_options(["--seed", seed]), lambda entry: race.Result(entry, "", 2.0))
+        results = race.race(race.parse_options(["--seed", seed]), measure)
         (kills,) = {tuple(result.entry.kills) for result in results}
         return kills
 
