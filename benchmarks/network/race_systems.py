@@ -69,6 +69,9 @@ _TORCHFT_DILOCO = (
     {"interval": 50, "delay": 24, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5},
     {"interval": 100, "delay": 0, "alpha": 0.0, "outer_lr": 1.0, "momentum": 0.3},
     {"interval": 100, "delay": 28, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.3},
+    # DiLoCo often prefers half of one machine's rate.
+    {"interval": 4, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5, "learning_rate": 0.002},
+    {"interval": 50, "delay": 24, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5, "learning_rate": 0.002},
 )
 _OURS = {"syncer": "--recipe-learners 1"}
 ALONE, OURS = "One machine", "hf-diloco"
