@@ -16,7 +16,7 @@ torchft's DiLoCo also gets the best of several settings for each link on that se
 A system that would need hours takes only a few steps. Its result is extrapolated, as if the kills cost it nothing.
 
 Needs root, gcc, iproute2, dict-gcide, idle cores, torchft 0.2.0, and OpenTelemetry 1.39, which torchft can still
-import. A stored run is repeated only if its code has changed. All runs together take about 90 minutes.
+import. A stored run is repeated only if its code has changed. All runs together take about two hours.
 """
 
 from __future__ import annotations
