@@ -127,8 +127,7 @@ def table(results: list[Result], measure: Measure) -> str:
 def parse_options(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
-    parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    parser.add_argument("--only-tune", action="store_true", help="make only the runs that need no idle cores")
+    parser.add_argument("--links", nargs="*", choices=LINKS, default=list(LINKS), help="without a value, only tune")
     parser.add_argument("--seed", type=int, default=SEED)
     parser.add_argument("--steps", type=int, default=NUM_STEPS)
     parser.add_argument("--kills", type=int, default=NUM_KILLS)
@@ -157,12 +156,12 @@ def main() -> None:
         directory = Path(options.keep or temporary).absolute()
         directory.mkdir(parents=True, exist_ok=True)
         measure = partial(recorded_run, options.results, directory)
-        if options.only_tune:
-            for links, name in product(options.links, options.systems):
-                if links in SYSTEMS[name].settings:
-                    print(f"{links}, {name}: {tune(name, links, options.steps, measure)}")
-        else:
+        if options.links:
             print(table(race(options, measure), measure))
+            return
+        for name in options.systems:
+            for links in SYSTEMS[name].settings:
+                print(f"{name}, {links}: {tune(name, links, options.steps, measure)}")
 
 
 if __name__ == "__main__":
