@@ -76,6 +76,12 @@ class ScriptedLearner:
             for parameter in self.parameters.trainable.values():
                 parameter.fill_(0.25)
 
+    def watch_final_state(self):
+        return dict
+
+    def wait_for_leader(self):
+        pass
+
     def finish(self, *, interrupted, evaluate):
         self.calls.append("finish")
         finishes = self.finishes and not interrupted()

@@ -182,7 +182,7 @@ def test_last_step_shows_the_global_model_unless_callbacks_could_change_stored_s
 
 
 @pytest.mark.parametrize("changed_at", [(), (1, 2), (2,)], ids=str)
-def test_last_step_shows_the_global_model_unless_a_frozen_parameter_has_changed(run, caplog, changed_at):
+def test_last_step_shows_the_global_model_unless_a_frozen_parameter_has_changed(run, changed_at):
     run = run()
     trainer = learner(run, 0, table(16), max_steps=2)
     frozen = trainer.model.frozen = torch.nn.Parameter(torch.zeros(1), requires_grad=False)
@@ -191,8 +191,7 @@ def test_last_step_shows_the_global_model_unless_a_frozen_parameter_has_changed(
     run.train(trainer)
     assert seen.results == [False, 1 not in changed_at]
     assert frozen.item() == len(changed_at)
-    is_saved = load_file(run.directory.model / "model.safetensors")["frozen"].item() == len(changed_at)
-    assert is_saved == (changed_at != (2,)) == ("RUN_DIR/model lacks the change" not in caplog.text)
+    assert load_file(run.directory.model / "model.safetensors")["frozen"].item() == len(changed_at)
 
 
 def test_progress_by_epochs_does_not_move_in_the_steps_of_a_batch_that_was_too_large(run):

@@ -220,6 +220,15 @@ class Rank:
             self.restore()
         return changed
 
+    def watch_final_state(self) -> Callable[[], dict[str, Tensor]]:
+        """Return a function that reads the buffers and frozen parameters that change after ``finish``."""
+        assert self._auxiliary_watcher is not None
+        return self._auxiliary_watcher.watch_final_state()
+
+    def wait_for_leader(self) -> None:
+        """Wait for rank 0 here, instead of in the script's next collective operation."""
+        self._ranks.share(b"")
+
     def close(self) -> None:
         """Disconnect without notifying the syncer, which treats this as a lost connection. Safe to call repeatedly."""
         self._scaling.end()

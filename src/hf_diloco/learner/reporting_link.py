@@ -1,17 +1,27 @@
-"""Carries a script's own evaluations to the syncer.
+"""Carries a script's own evaluations, and its amendment of the final model, to the syncer.
 
 Trainer evaluates for the last time after its learner has received the final model and left the run. That evaluation is
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
+The connection also stays open for what the last callbacks write into frozen parameters.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 
-from hf_diloco.links.base import LearnerLink, LinkEvent, Received
+from hf_diloco.core.packing import pack_tensors
+from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, Received
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.last_upload import amendment_parts
+
+logger = logging.getLogger(__name__)
+
+_POLL_SECONDS = 0.1
 
 
 class ReportingLink:
@@ -19,13 +29,15 @@ class ReportingLink:
 
     Attributes:
         expects_last_evaluation: Whether the script will evaluate the final model.
+        expects_amendment: Whether :meth:`amend` will be called once the learner has finished.
     """
 
     def __init__(self, link: LearnerLink) -> None:
         self.expects_last_evaluation = False
+        self.expects_amendment = False
         self._link = link
         self._report: ms.ScriptEvaluated | None = None
-        self._has_final_model = False
+        self._has_final_model = False  # The syncer has released the learner on the current connection.
         self._stays_open = False
         self._drain_seconds = 0.0
 
@@ -36,8 +48,41 @@ class ReportingLink:
         if report.latest is not None and report.latest.model == "final":
             self.end()
 
+    def amend(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
+        """Upload changed tensors after the goodbye, and return whether they are saved. Without any, do not wait."""
+        is_saved, nothing = True, torch.empty(0, dtype=torch.uint8)
+        if values:
+            logger.info(
+                "The last callbacks have changed %d frozen parameters. Waiting until all learners have finished and "
+                "the syncer has saved the change. Press Ctrl-C to stop waiting.",
+                len(values),
+            )
+            parts = amendment_parts(values)
+            has_arrived = all(self._deliver(message, pack_tensors(part), interrupted) for message, part in parts)
+            is_saved = has_arrived and self._deliver(ms.Amended(), nothing, interrupted)
+        elif self._stays_open:
+            self._link.send(ms.Amended(), nothing)
+        if not self.expects_last_evaluation:
+            self.end()
+        return is_saved
+
+    def _deliver(self, message: ms.Message, payload: Tensor, interrupted: Callable[[], bool]) -> bool:
+        """Send one part and wait for its receipt. The threads of the exchange have ended, so none takes the receipt."""
+        if not self._stays_open:
+            return False
+        self._link.send(message, payload)
+        while self._has_final_model:
+            event = self.receive(_POLL_SECONDS)
+            if isinstance(event, Received):
+                event.release()
+                if isinstance(event.message, ms.AuxiliaryReceived):
+                    return True
+            elif interrupted():
+                break
+        return False
+
     def end(self) -> None:
-        """Close a connection that has stayed open for the last evaluation. Safe to call more than once."""
+        """Close a connection that has stayed open after the goodbye. Safe to call more than once."""
         if self._stays_open:
             self._stays_open = False
             self._link.close(drain_seconds=self._drain_seconds)
@@ -47,8 +92,8 @@ class ReportingLink:
 
     def send(self, message: ms.Message, payload: Tensor | None = None) -> None:
         if isinstance(message, ms.Goodbye) and message.for_good and self._has_final_model:
-            self._stays_open = self.expects_last_evaluation
-            message = replace(message, will_evaluate=self._stays_open)
+            self._stays_open = self.expects_last_evaluation or self.expects_amendment
+            message = replace(message, will_evaluate=self.expects_last_evaluation, will_amend=self.expects_amendment)
         self._link.send(message, payload)
 
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
@@ -58,6 +103,8 @@ class ReportingLink:
                 self._link.send(self._report)
             case Received(message=ms.Released()):
                 self._has_final_model = True
+            case LinkDown():
+                self._has_final_model = False
         return event
 
     def queued_bytes(self) -> int:

@@ -1,11 +1,12 @@
-"""Finds the buffers and frozen parameters that training changes, without scanning them or waiting for the device.
+"""Finds the tensors that a script changes, without scanning them or waiting for the device.
 
 It compares a sample of each tensor, because PyTorch's version counters miss the usual update through ``tensor.data``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import torch
@@ -40,23 +41,41 @@ class ChangeDetector:
         self.changed: set[str] = set()
         self._initial: dict[str, Tensor] = {}
         self._pending: list[_Samples] = []
-        for samples in _start_sampling(tensors):
+        for samples in _start_sampling({name: stored.tensor for name, stored in tensors.items()}):
             self._initial.update(samples.bits())
 
     def check(self, tensors: Mapping[str, Stored], *, wait: bool = False) -> None:
         """Sample the tensors. Without ``wait``, a change on an accelerator may show only after the next call."""
-        unchanged = {name: tensors[name] for name in self._initial if name in tensors and name not in self.changed}
-        self._pending += _start_sampling(unchanged)
+        unchanged = [name for name in self._initial if name in tensors and name not in self.changed]
+        self._pending += _start_sampling({name: tensors[name].tensor for name in unchanged})
         while self._pending and (wait or self._pending[0].download.is_ready()):
             for name, bits in self._pending.pop(0).bits().items():
                 if not torch.equal(bits, self._initial[name]):
                     self.changed.add(name)
 
 
-def _start_sampling(tensors: Mapping[str, Stored]) -> list[_Samples]:
+class EditDetector:
+    """Finds out whether certain sections of a script change any of some tensors on this rank."""
+
+    def __init__(self) -> None:
+        self._pairs: list[tuple[_Samples, _Samples]] = []
+
+    @contextmanager
+    def watching(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
+        """Sample the tensors before and after a section."""
+        before = _start_sampling(tensors)
+        yield
+        self._pairs += zip(before, _start_sampling(tensors), strict=False)
+
+    def has_found_edit(self) -> bool:
+        """Wait for the samples, and compare them."""
+        return not all(torch.equal(before.download.result(), after.download.result()) for before, after in self._pairs)
+
+
+def _start_sampling(tensors: Mapping[str, Tensor]) -> list[_Samples]:
     by_device: dict[torch.device, dict[str, Tensor]] = {}
-    for name, stored in tensors.items():
-        if (sample := _sample(local_shard(stored.tensor))) is not None:
+    for name, tensor in tensors.items():
+        if (sample := _sample(local_shard(tensor))) is not None:
             by_device.setdefault(sample.device, {})[name] = sample
     started = []
     for samples in by_device.values():

@@ -72,6 +72,7 @@ class _Learner:
     recorded: LearnerProcess
     is_connected: bool = False
     is_done: bool = False
+    is_amending: bool = False  # Its last callbacks may still change frozen parameters.
     incarnation: str = ""  # of its current process
     steps: int = 0
     tokens: int = 0
@@ -129,7 +130,7 @@ class Replay:
         try:
             for learner_id in self._learners:
                 self._processes.start(learner_id)
-            while not all(learner.is_done for learner in self._learners.values()):
+            while not all(learner.is_done and not learner.is_amending for learner in self._learners.values()):
                 event = self._links.receive(_POLL_SECONDS)
                 if isinstance(event, Received):
                     try:
@@ -138,6 +139,7 @@ class Replay:
                         event.release()
                 elif isinstance(event, LinkDown):
                     self._learners[event.learner_id].is_connected = False
+                    self._learners[event.learner_id].is_amending = False
                 elif event is None:
                     self._check_progress()
             self.state.reset_to_published()
@@ -176,6 +178,10 @@ class Replay:
             self._send_auxiliary(learner, message)
         elif isinstance(message, ms.Goodbye):
             learner.is_done = True
+            learner.is_amending = message.will_amend
+        elif isinstance(message, ms.Amended):
+            learner.is_amending = False
+            self._send(learner, ms.AuxiliaryReceived())
         elif self.initial_model.take(message, payload, self.state):
             self._check_initial()
         has_new_values, self._has_new_values = self._has_new_values, False

@@ -40,6 +40,7 @@ from hf_diloco.storage.checkpoint import (
     load_checkpoint,
     load_tensors,
     prune_checkpoints,
+    read_meta,
     replace_meta,
     save_checkpoint,
     step_name,
@@ -154,6 +155,18 @@ def save_run(
     unchanged = {"constants": linked} if linked is not None else {}
     with closing(groups()) as opened:
         return save_checkpoint(directory, facts.outer_step, opened, meta, initial_model.files, unchanged=unchanged)
+
+
+def amend_latest(directory: RunDirectory, model: InitialModel) -> None:
+    """Replace the changed buffers and frozen parameters of the latest checkpoint atomically, and keep the rest."""
+    outer_step, path = max(checkpoints_by_step(directory.checkpoints).items())
+    state = model.auxiliary
+    meta = read_meta(path) | {"has_changed_constants": True}
+    meta["facts"].update(
+        changed_at=state.changed_at, running_statistics=sorted(state.running), outdated_tensors=sorted(state.outdated)
+    )
+    unchanged = {file.stem: path for file in path.glob("*.safetensors") if file.stem != "changed"}
+    save_checkpoint(path.parent, outer_step, [("changed", state.changed)], meta, model.files, unchanged=unchanged)
 
 
 @renamed(terms="run_spec", constants="auxiliary_tensors")

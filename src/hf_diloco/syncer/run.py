@@ -48,6 +48,7 @@ from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
 from hf_diloco.syncer.learners.admission import Admission
+from hf_diloco.syncer.learners.amendments import Amendments
 from hf_diloco.syncer.learners.auxiliary import AuxiliaryService
 from hf_diloco.syncer.learners.base_model import BaseFetch
 from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
@@ -145,6 +146,7 @@ class RunCoordinator:
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
         self.possible_end = self.rounds.possible_end
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
+        self.amendments = Amendments(self.initial_model.auxiliary, self.rounds.members, self.ledger, links)
         self.script_evaluations = ScriptEvaluations(resumption.history.script_results, self.rounds.members, tape)
         self.shared_progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
@@ -271,6 +273,7 @@ class RunCoordinator:
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
         self.script_evaluations.forget(learner_id)
+        self.amendments.forget(learner_id)
         if self._is_connected(learner_id):
             preemption = self._preemptions.get(learner_id)
             goodbye = ms.Goodbye(reason=preemption or reason, for_good=False, preempted=preemption is not None)
@@ -324,7 +327,8 @@ class RunCoordinator:
         """Handle a message from an admitted learner. Raise ``MessageError`` if it is invalid."""
         self.script_evaluations.observe(learner_id, message)
         if not self._is_connected(learner_id):
-            return  # it was rejected, or has not sent its Hello
+            self.amendments.take(learner_id, message, payload)
+            return  # it has left, was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None or isinstance(message, ms.Probe) else payload.numel()
         match message:
             case ms.Alive():
@@ -379,6 +383,8 @@ class RunCoordinator:
                 self._handle(learner_id, message)
             case ms.Goodbye():
                 self.ledger.account(learner_id).has_ended = True
+                if message.will_amend:
+                    self.amendments.expect(learner_id)
                 self._remove(learner_id, message)
             case _:
                 self._on_initial_model(learner_id, message, payload)

@@ -29,7 +29,7 @@ from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
-from hf_diloco.storage.saved_run import SavedRun
+from hf_diloco.storage.saved_run import SavedRun, amend_latest
 from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
@@ -214,9 +214,21 @@ class Syncer:
                 self._on_link_event(event)
             elif isinstance(event, Received):  # the run is saved, so it admits and merges nothing
                 event.release()
+        self._save_amendments()
         scripts = self._run.script_evaluations
         self._serve(lambda: self._is_over() and not scripts.awaited(time.monotonic()))
         add_evaluation(self._directory.model, scripts.results, final.loss_of(self._run.state.digests))
+
+    def _save_amendments(self) -> None:
+        """Save the checkpoint and the model again if the scripts' last callbacks have changed the model's state."""
+        amendments = self._run.amendments
+        self._serve(lambda: self._is_over() and not amendments.awaited(time.monotonic()))
+        if amendments.apply(self._run.outer_step):
+            self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
+            amend_latest(self._directory, self._run.initial_model)
+            self._export()
+            self.mirror.request_model_upload()
+            amendments.confirm()
 
     def _record_finish(self, *, has_ended: bool) -> None:
         saved = self._resumption.saved

@@ -235,8 +235,7 @@ class TrainerAdapter:
         if self._ending and self._warnings and self._last_step:
             self._warnings.before_end()
             if self._last_step.may_finish_first():
-                self._end_if_due(member, control)
-                self._last_step.after_finishing_first()
+                self._last_step.finish_first(partial(self._end_if_due, member, control))
 
     def _on_step_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Surround the ``on_step_end`` of all callbacks."""
@@ -244,12 +243,12 @@ class TrainerAdapter:
         if member is None or steps is None or step_warnings is None or last_step is None:
             return original(*args, **kwargs)
         steps.prevent_stop()
-        control = original(*args, **kwargs)
+        with last_step.around_callbacks():
+            control = original(*args, **kwargs)
         steps.skip_missed()
         if self._missed_steps is not None:
             self._missed_steps.after_step(self.trainer.state.global_step)
         step_warnings.after_step()
-        last_step.after_callbacks()
         self._end_if_due(member, control)
         return control
 

@@ -60,12 +60,12 @@ class AuxiliarySender:
 
     def hold(self, read: Callable[[], dict[str, Tensor]]) -> None:
         """Have a snapshot sent once the current step is merged."""
-        self._exchange.hold_auxiliary(lambda: self._usable(read()))
+        self._exchange.hold_auxiliary(lambda: self.usable(read()))
 
     def hold_last(self, tensors: Mapping[str, Stored], changed: set[str], values: Mapping[str, Tensor]) -> None:
         """Keep the ``values`` after the last step for :class:`~hf_diloco.protocol.learner.last_upload.LastUpload`."""
         self._classify(tensors, changed)
-        self._exchange.hold_auxiliary(self._usable(values).copy, is_last=True)
+        self._exchange.hold_auxiliary(self.usable(values).copy, is_last=True)
 
     def _classify(self, tensors: Mapping[str, Stored], changed: set[str]) -> dict[str, int]:
         """Return the sizes in bytes of the changed tensors that the run stores."""
@@ -99,7 +99,8 @@ class AuxiliarySender:
             return False
         return dtype == self._dtypes[name] or (dtype.is_floating_point and self._dtypes[name].is_floating_point)
 
-    def _usable(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def usable(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the values that the syncer can store."""
         fitting = {name: value for name, value in values.items() if self._fits(name, value.shape, value.dtype)}
         finite = {name: value for name, value in fitting.items() if is_finite(value)}
         self._warn(fitting.keys() - finite.keys(), "hold NaN or infinite values, which are left out of the run's model")

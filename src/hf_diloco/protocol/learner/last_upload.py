@@ -97,6 +97,15 @@ class LastUpload:
         return f"{sum(sizes[: self._num_received]) / 1e6:,.1f} of {sum(sizes) / 1e6:,.1f} MB"
 
 
+def amendment_parts(values: Mapping[str, Any]) -> Iterator[tuple[ms.AuxiliaryUpdate, dict[str, Any]]]:
+    """Yield the messages and the tensors that upload a script's changes to the final model's state."""
+    sizes = {name: value.nbytes for name, value in values.items()}
+    oversized = oversized_names(sizes)
+    for part in (*_split(sizes.keys() - oversized, sizes), *_split(oversized, sizes)):
+        message = ms.AuxiliaryUpdate(occasion="finished", is_oversized=part[0] in oversized)
+        yield message, {name: values[name] for name in part}
+
+
 def _split(names: Collection[str], sizes: Mapping[str, int]) -> Iterator[list[str]]:
     part: list[str] = []
     num_bytes = 0

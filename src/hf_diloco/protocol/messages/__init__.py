@@ -29,7 +29,7 @@ Message = (
     Probe | SendProbes
     | Hello | Welcome | CheckpointAhead | SendContentKeys | Refused | Start
     | SendValues | OfferBase | SupplyFragment | SupplyFile | Supplied
-    | SupplyAuxiliary | NeedAuxiliary | AuxiliaryChanged | AuxiliaryUpdate | AuxiliaryReceived
+    | SupplyAuxiliary | NeedAuxiliary | AuxiliaryChanged | AuxiliaryUpdate | AuxiliaryReceived | Amended
     | Progress | Alive | WholeSteps | SetSchedule | ScheduleApplied | Evaluate | Evaluated | TrainUntil
     | ScriptEvaluated | ScriptWarning | Waiting | Notice
     | Ask | Update | UpdateRefused | WasReset | RoundClosed | Publication | Applied | NeedFull

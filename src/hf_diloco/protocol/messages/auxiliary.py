@@ -50,4 +50,9 @@ class AuxiliaryUpdate:
 
 @dataclass(frozen=True, kw_only=True)
 class AuxiliaryReceived:
-    """Acknowledges an ``AuxiliaryUpdate`` from after a learner's last step."""
+    """Acknowledges an ``AuxiliaryUpdate`` from after a learner's last step, or a saved amendment."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Amended:
+    """Ends the amendment that ``Goodbye.will_amend`` has announced. The payload is empty."""

@@ -41,6 +41,7 @@ class Goodbye:
     is_early_stop: bool = False  # Its script has ended the training, as with early stopping.
     is_eviction: bool = False  # The syncer has written this message on the learner's behalf.
     will_evaluate: bool = False  # The connection stays open for its script's evaluation of the final model.
+    will_amend: bool = False  # The connection stays open for what its last callbacks write into that model's state.
 
 
 @dataclass(frozen=True, kw_only=True)

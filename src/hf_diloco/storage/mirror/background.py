@@ -59,6 +59,11 @@ class Mirror:
                 "bucket (hf://buckets/...) instead."
             )
 
+    @property
+    def is_uploading(self) -> bool:
+        """Whether a job was in progress at the last :meth:`poll`."""
+        return self._thread is not None
+
     def announce(self) -> None:
         """Start to check that the mirror is still this directory's, and to publish the syncer's address."""
         if self._uploader is not None:

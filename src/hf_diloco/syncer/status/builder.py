@@ -57,7 +57,7 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     if process.is_stopping or (run is not None and run.rounds.done(now)):
         status.waits, status.wait_notes = [], []
     if run is not None and not process.is_stopping:
-        status.wait_notes += run.script_evaluations.wait_notes(now)
+        status.wait_notes += run.amendments.wait_notes(now) or run.script_evaluations.wait_notes(now)
     status.version = hf_diloco.__version__
     status.address = process.links.address
     status.seconds = round(process.uptime_seconds, 1)

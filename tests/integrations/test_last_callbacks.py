@@ -1,0 +1,114 @@
+"""Tests that the last ``on_step_end`` sees the final global model, and that the run stores what it writes."""
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from test_distributed_data import learner, table
+from test_trainer_steps import AfterStep
+from trainers import DEADLINE_SECONDS, adapter
+
+from hf_diloco.core import auxiliary
+from hf_diloco.storage.saved_run import run_at_step
+from hf_diloco.syncer import service
+from hf_diloco.syncer.learners.amendments import Amendments
+
+pytestmark = [pytest.mark.conformance, pytest.mark.fast]
+
+WARNING = "RUN_DIR/model may lack the change"
+
+
+def with_state(trainer):
+    trainer.model.mask = torch.nn.Parameter(torch.zeros(50), requires_grad=False)
+    trainer.model.frozen = torch.nn.Parameter(torch.zeros(1), requires_grad=False)
+    return trainer
+
+
+def at_last_step(trainer, function):
+    return AfterStep(trainer, lambda state: trainer.control.should_training_stop and function(trainer.model))
+
+
+def exported(run):
+    return load_file(run.directory.model / "model.safetensors")
+
+
+def test_callbacks_see_the_global_parameters_and_their_writes_are_averaged(run):
+    def copy_trained(model):
+        return {name: value.detach().clone() for name, value in model.named_parameters() if value.requires_grad}
+
+    run = run(expected_learners=2)
+    trainers = [with_state(run.trainer(learner_id, max_steps=4)) for learner_id in range(2)]
+    seen = [at_last_step(trainer, copy_trained) for trainer in trainers]
+    at_last_step(trainers[0], lambda model: model.frozen.fill_(1))
+    at_last_step(trainers[1], lambda model: model.frozen.fill_(3))
+    run.train(*trainers)
+    parameters, state, _ = run.syncer.model()
+    for callback in seen:
+        torch.testing.assert_close(callback.results[-1], parameters, rtol=0, atol=0)
+    assert 1 < state["frozen"].item() < 3
+
+
+@pytest.mark.parametrize(("eval_strategy", "max_followed_bytes"), [("no", 1 << 20), ("epoch", 8)])
+def test_last_writes_reach_the_model_the_checkpoint_and_the_mirror(
+    run, tmp_path, monkeypatch, caplog, eval_strategy, max_followed_bytes
+):
+    monkeypatch.setattr(auxiliary, "MAX_FOLLOWED_BYTES", max_followed_bytes)
+    run = run(mirror=str(tmp_path / "mirror"), save_every=2)
+    trainer = with_state(learner(run, 0, table(16), max_steps=2, eval_strategy=eval_strategy))
+    at_last_step(trainer, lambda model: (model.frozen.add_(2), model.mask[1].add_(1)))
+    run.train(trainer)
+    (mirrored,) = (tmp_path / "mirror").rglob("model.safetensors")
+    for tensors in exported(run), run_at_step(run.directory, 2).auxiliary_tensors, load_file(mirrored):
+        assert (tensors["frozen"].item(), tensors["mask"].sum().item()) == (2, 1)
+    assert WARNING not in caplog.text
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+def test_unchanged_model_is_saved_once_and_awaited_only_if_it_has_state(run, monkeypatch, has_state):
+    amended = []
+    monkeypatch.setattr(service, "amend_latest", lambda *arguments: amended.append(arguments))
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    if has_state:
+        with_state(trainer)
+    holds_global = AfterStep(trainer, lambda state: adapter(trainer).member.holds_global)
+    is_connected = AfterStep(trainer, lambda state: 0 in run.hub._up)
+    run.train(trainer)
+    assert (holds_global.results, is_connected.results, amended) == ([False, True], [True, has_state], [])
+
+
+def test_learner_finishes_after_a_callback_that_masks_trained_weights(run):
+    run = run()
+    trainer = with_state(learner(run, 0, table(16), max_steps=3))
+    AfterStep(trainer, lambda state: trainer.model.layers[0].weight.data[0].zero_())
+    has_ended = AfterStep(trainer, lambda state: adapter(trainer).member.has_ended)
+    run.train(trainer)
+    assert has_ended.results == [False, False, False]
+
+
+def test_learner_warns_if_the_syncer_fails_between_the_upload_and_the_second_save(run, monkeypatch, caplog):
+    run = run()
+    monkeypatch.setattr(service, "amend_latest", lambda *_: run.hub.drop(0, "the syncer died"))
+    trainer = with_state(learner(run, 0, table(16), max_steps=2))
+    at_last_step(trainer, lambda model: model.frozen.add_(2))
+    run.train(trainer)
+    assert WARNING in caplog.text
+
+
+@pytest.mark.parametrize("failure", ["link breaks", "callback is too slow"])
+def test_lost_amendment_leaves_a_model_and_a_warning(run, monkeypatch, caplog, failure):
+    def fail_and_write(model):
+        if failure == "link breaks":
+            run.hub.drop(0, "the network failed")
+            run.syncer.stop()
+        run.thread.join(DEADLINE_SECONDS)
+        model.frozen.add_(2)
+
+    if failure == "callback is too slow":
+        awaited = Amendments.awaited
+        monkeypatch.setattr(Amendments, "awaited", lambda self, now: awaited(self, now + 24 * 3600))
+    run = run()
+    trainer = with_state(learner(run, 0, table(16), max_steps=2))
+    at_last_step(trainer, fail_and_write)
+    run.train(trainer)
+    assert (exported(run)["frozen"].item(), trainer.model.frozen.item()) == (0, 2)
+    assert WARNING in caplog.text
