@@ -149,6 +149,28 @@ def test_watched_count_is_stored_and_printed_as_an_integer():
     assert (f"{step} {step!r} {step:03d}", step + 0.5, 9 - step, {7: "found"}[step]) == ("7 7 007", 7.5, 2, "found")
 
 
+def test_callback_can_give_the_count_to_strict_serializers(tmp_path):
+    lines = []
+
+    def store(step):
+        torch.save({"steps": [step]}, tmp_path / "file")
+        assert b"builtin" not in (tmp_path / "file").read_bytes()
+        assert yaml.dump([step], Dumper=yaml.CSafeDumper) == f"- {step}\n"
+        lines.append(msgspec.json.encode(step))
+
+    save = torch.save
+    assert restart(Asks(store)).doubtful_callbacks == ["Asks"]
+    assert list(map(int, lines)) == UNCHANGED
+    assert torch.save is save
+
+
+def test_callback_with_another_error_is_called_once():
+    callback = Asks(lambda step: 1 / step)
+    with pytest.raises(ZeroDivisionError):
+        restart(callback)
+    assert callback.seen == [0]
+
+
 @pytest.mark.parametrize("is_hidden", [False, True])
 def test_new_process_unfreezes_its_layer_or_names_the_layer_and_the_callback(run, caplog, is_hidden):
     def freeze(step):

@@ -2,7 +2,7 @@
 
 A callback may freeze a layer at step 0 and unfreeze it at step 10. If its process joins at step 40, Trainer counts
 0, 41, 42, 43. During the same steps, that callback sees 0, 10, 11, 43. Only its step events see these counts, so logs,
-checkpoints and the other callbacks follow the run, and no event is sent twice.
+checkpoints and the other callbacks follow the run, and no event is added.
 
 Callbacks save and evaluate in ``on_step_end``, and would overwrite the results of step 10 with those of a later model.
 A step that this event waits for is therefore shown only if the process keeps parameters frozen that the run trains.
@@ -14,14 +14,16 @@ import copy
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 from transformers import TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_callback import CallbackHandler
 
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep
+from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep, save_plain_steps
 
 STEP_EVENTS = ("on_step_begin", "on_substep_end", "on_pre_optimizer_step", "on_optimizer_step", "on_step_end")
 # A callback that has missed more steps than this is taken to be periodic.
@@ -143,8 +145,9 @@ class MissedSteps:
         for callback in self._handler.callbacks:
             single: Any = copy.copy(self._handler)
             single.callbacks = [callback]
+            call = partial(type(single).call_event, single, event, args, state, control, **kwargs)
             with self._own_count(callback, event, state, control):
-                control = type(single).call_event(single, event, args, state, control, **kwargs)
+                control = _call_with_watched_step(call, state)
         return control
 
     @contextmanager
@@ -178,6 +181,21 @@ class MissedSteps:
         else:
             comparisons.equal |= asked.equal
             comparisons.below |= asked.below
+
+
+def _call_with_watched_step(call: Callable[[], Any], state: TrainerState) -> Any:
+    """Send an event, and send it again with a plain integer if a library such as msgspec rejects the count's type."""
+    if not isinstance(state.global_step, WatchedStep):
+        return call()
+    with Hooks() as hooks:
+        hooks.override(torch, "save", save_plain_steps)
+        try:
+            return call()
+        except Exception as error:
+            if WatchedStep.__name__ not in str(error):
+                raise
+    state.global_step = int(state.global_step)
+    return call()
 
 
 def _listed_steps(callback: TrainerCallback) -> list[int]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any
 
 import torch
 import yaml
+from torch.utils._pytree import tree_any, tree_map_only
 
 
 @dataclass
@@ -81,7 +83,15 @@ class WatchedStep(int):
             steps.add(self._step + round(float(other)) - self.real)
 
 
+def save_plain_steps(save: Callable[..., None], obj: Any, *args: Any, **kwargs: Any) -> None:
+    """Override ``torch.save``, because ``torch.load`` outside a learner refuses the pickle of any subclass of int."""
+    if tree_any(lambda value: isinstance(value, WatchedStep), obj):
+        obj = tree_map_only(WatchedStep, lambda step: step.real, obj)
+    save(obj, *args, **kwargs)
+
+
 # A callback may store the count. These two formats accept only the types that they know.
 torch.serialization.add_safe_globals([int])
-for _dumper in (yaml.Dumper, yaml.SafeDumper):
+_C_DUMPERS = (yaml.CDumper, yaml.CSafeDumper) if yaml.__with_libyaml__ else ()
+for _dumper in (yaml.Dumper, yaml.SafeDumper, *_C_DUMPERS):
     yaml.add_representer(WatchedStep, yaml.SafeDumper.represent_int, _dumper)
