@@ -14,7 +14,9 @@ from hf_diloco.storage.status_file import write_status
 pytestmark = pytest.mark.distributed
 
 
-def test_run_stays_finished_after_the_advised_deletion(tmp_path):
+def test_run_stays_finished_after_the_advised_deletion(tmp_path, monkeypatch):
+    restored = []
+    monkeypatch.setattr("hf_diloco.cli.syncer.restore_if_empty", lambda _, mirror: restored.append(mirror))
     directory = RunDirectory(tmp_path / "my run")
     for path in (directory.model, directory.checkpoints, directory.journal, directory.hourly):
         path.mkdir(exist_ok=True)
@@ -31,7 +33,7 @@ def test_run_stays_finished_after_the_advised_deletion(tmp_path):
 
     syncer = ["syncer", "--listen", "127.0.0.1:0", "--run-dir", str(directory.path)]
     restarted = CliRunner().invoke(make_app(), [*syncer, "--mirror", str(tmp_path / "mirror")])
-    assert not (tmp_path / "mirror").exists()
+    assert restored == [str(tmp_path / "mirror")]
     assert (restarted.exit_code, "has ended" in restarted.output) == (0, True)
     assert "its checkpoints were deleted" in str(CliRunner().invoke(make_app(), [*syncer, "--extend"]).exception)
     exported = CliRunner().invoke(make_app(), ["export", str(directory.path), str(tmp_path / "out")])

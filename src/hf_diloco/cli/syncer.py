@@ -101,11 +101,9 @@ def syncer(
         token = directory.read_or_make_token(tls=not no_tls)
         certificate = None if no_tls else directory.certificate
         while_loading.callback(StartingPort(host, port or _previous_port(directory, host), token, certificate).close)
-        is_continued = extend or go_back_to is not None
-        if is_continued or not directory.has_only_result:
-            restore_if_empty(directory, settings.get("mirror"))
+        restore_if_empty(directory, settings.get("mirror"))
         if directory.has_only_result:
-            _report_result(directory, is_continued=is_continued)
+            _report_result(directory, is_continued=extend or go_back_to is not None)
             return
         if directory.has_run:
             settings = directory.settings_of_run(settings)
