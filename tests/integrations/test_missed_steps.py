@@ -126,17 +126,23 @@ class Saves(TrainerCallback):
 
 
 @pytest.mark.parametrize(
-    ("is_due", "saved", "names"),
+    ("is_due", "saved"),
     [
-        (lambda step: step in (10, 43), [43], ["Saves"]),
-        (lambda step: step in (42, 43), [42, 43], []),
-        (lambda step: not step < 10 and step % 5 == 0, [45], []),
+        (lambda step: step in (10, 43), [43]),
+        (lambda step: step in (42, 43), [42, 43]),
+        (lambda step: not step < 10 and step % 5 == 0, [45]),
     ],
 )
-def test_save_after_a_skipped_step_is_not_repeated(is_due, saved, names):
+def test_save_after_a_skipped_step_is_not_repeated(is_due, saved):
     callback = Saves(is_due)
-    assert restart(callback).doubtful_callbacks == names
+    assert restart(callback).doubtful_callbacks == ["Saves"]
     assert callback.saved == saved
+
+
+def test_history_that_a_callback_keeps_after_each_step_has_plain_integers():
+    history = []
+    restart(Saves(history.append))
+    assert msgspec.json.encode(history) == b"[1,42,43,44,45,46]"
 
 
 def test_watched_count_is_stored_and_printed_as_an_integer():

@@ -4,8 +4,9 @@ A callback may freeze a layer at step 0 and unfreeze it at step 10. If its proce
 0, 41, 42, 43. During the same steps, that callback sees 0, 10, 11, 43. Only its step events see these counts, so logs,
 checkpoints and the other callbacks follow the run, and no event is added.
 
-Callbacks save and evaluate in ``on_step_end``, and would overwrite the results of step 10 with those of a later model.
-A step that this event waits for is therefore shown only if the process keeps parameters frozen that the run trains.
+Only ``on_step_begin`` is watched for such steps. In the later events, callbacks save, evaluate and record the count, so
+they need a plain integer, and must not overwrite the results of step 10. Those events are watched only while the
+process keeps parameters frozen that the run trains.
 """
 
 from __future__ import annotations
@@ -48,13 +49,11 @@ class CatchUp:
         self.is_awaited = self.is_done = self.may_miss = False
         self._resumed_at = self._first_open = resumed_at
         self._awaited: set[int] = set()
-        self._withheld: set[int] = set()
         self._seen: set[int] = set()
 
     def record(self, comparisons: Comparisons) -> None:
         """Add what the callback has asked on one rank during the current step."""
         self._awaited |= comparisons.equal
-        self._withheld |= comparisons.withheld
         self.may_miss |= comparisons.is_incomplete
         # A bound may hide a test for equality. Later bounds are ignored, because periodic callbacks move theirs.
         if self.step == 0:
@@ -70,7 +69,6 @@ class CatchUp:
         due = {step for step in missed if step >= self._first_open and step != self.step}
         if len(missed) > MAX_MISSED_STEPS or not (due or was_behind):
             self.is_done = True
-            missed |= {step for step in self._withheld if self._resumed_at <= step < trainer_step}
             self.may_miss |= not missed <= self._seen
         # The step after an awaited one shows what the callback waits for next.
         self.step = self.step + 1 if self.is_awaited else min(due, default=trainer_step)
@@ -163,9 +161,12 @@ class MissedSteps:
         trainer_step, was_stopping = state.global_step, control.should_training_stop
         num_ended = int(event == "on_step_end")
         count = catch_up.step + num_ended
-        asked = Comparisons() if event == "on_step_end" else comparisons
+        is_watched = event == "on_step_begin" or not all(parameter.requires_grad for parameter in self._trained)
+        asked = Comparisons()
         # A callback is most likely to store the count of the step that it has waited for, so that is a plain integer.
-        state.global_step = count if catch_up.is_awaited else WatchedStep(count, catch_up.step, asked)
+        state.global_step = (
+            WatchedStep(count, catch_up.step, asked) if is_watched and not catch_up.is_awaited else count
+        )
         try:
             yield
         finally:
@@ -174,13 +175,10 @@ class MissedSteps:
             # The run has continued beyond this step, for example because the user has resumed it after such a stop.
             control.should_training_stop = was_stopping
         if asked.is_incomplete:
-            comparisons.is_incomplete = True
             asked.equal.update(step - num_ended for step in _listed_steps(callback))
-        if event == "on_step_end" and all(parameter.requires_grad for parameter in self._trained):
-            comparisons.withheld |= asked.equal
-        else:
-            comparisons.equal |= asked.equal
-            comparisons.below |= asked.below
+        comparisons.equal |= asked.equal
+        comparisons.below |= asked.below
+        comparisons.is_incomplete |= asked.is_incomplete or (not is_watched and _has_own_code(callback, event))
 
 
 def _call_with_watched_step(call: Callable[[], Any], state: TrainerState) -> Any:
@@ -206,6 +204,9 @@ def _listed_steps(callback: TrainerCallback) -> list[int]:
 
 def acts_on_steps(callback: TrainerCallback) -> bool:
     """Return whether the script or its framework has given a callback code that runs at each step."""
-    methods = [getattr(type(callback), event, None) for event in STEP_EVENTS]
-    modules = [getattr(method, "__module__", None) or "" for method in methods]
-    return not all(module.startswith(("transformers.", "hf_diloco.")) for module in modules)
+    return any(_has_own_code(callback, event) for event in STEP_EVENTS)
+
+
+def _has_own_code(callback: TrainerCallback, event: str) -> bool:
+    module = getattr(getattr(type(callback), event, None), "__module__", None) or ""
+    return not module.startswith(("transformers.", "hf_diloco."))

@@ -19,13 +19,11 @@ class Comparisons:
     Attributes:
         equal: The steps that it has tested for equality.
         below: The steps before which it behaves differently, as in ``if step < 10: return``.
-        withheld: The steps that it has tested for equality in an event that must not repeat them.
-        is_incomplete: Whether it has converted the count or looked it up, which hides further comparisons.
+        is_incomplete: Whether it may have made further comparisons, with a plain integer or through a lookup.
     """
 
     equal: set[int] = field(default_factory=set)
     below: set[int] = field(default_factory=set)
-    withheld: set[int] = field(default_factory=set)
     is_incomplete: bool = False
 
 
