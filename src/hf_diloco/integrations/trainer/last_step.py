@@ -28,6 +28,7 @@ class LastStep:
         self._member = member
         self._link = member.learner.reports if isinstance(member.learner, Leader) else None
         self._has_state = bool(member.parameters.saved_names())
+        self._has_buffers = bool(member.parameters.buffer_names())
         self._state_changes = ChangeDetector(self._state())
         self._trainable_edits = EditDetector()
         self._num_steps = 0
@@ -37,7 +38,7 @@ class LastStep:
         """Return whether the callbacks are unlikely to write into the model."""
         self._state_changes.check(self._state(), wait=True)
         has_changed = bool(self._state_changes.changed) or self._trainable_edits.has_found_edit()
-        return not any(self._member.data.gather(has_changed or bool(self._member.parameters.buffer_names())))
+        return not any(self._member.data.gather(has_changed or self._has_buffers))
 
     def finish_first(self, ending: Callable[[], None]) -> None:
         """Call ``ending``, which waits for the final model, and begin to watch that model's frozen parameters."""
@@ -52,7 +53,7 @@ class LastStep:
         """Watch one ``on_step_end`` of all callbacks."""
         self._num_steps += 1
         # A callback that masks or clamps the weights does so at every step, so the powers of two are enough.
-        if self._has_state and self._num_steps.bit_count() == 1:
+        if self._has_state and not self._has_buffers and self._num_steps.bit_count() == 1:
             with self._trainable_edits.watching(self._member.parameters.trainable):
                 yield
         else:
