@@ -42,22 +42,22 @@ def read(page):
     return (BENCHMARKS.parent / page).read_text("utf-8")
 
 
-@pytest.mark.parametrize(
-    ("script", "page"), [("quality", "docs/quality.md"), ("regimes", "benchmarks/quality/README.md")]
-)
-def test_docs_match_the_recorded_results(quality, script, page):
-    benchmark = importlib.import_module(script)
-    tables = benchmark.tables(quality.Results(benchmark.RESULTS))
-    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read(page)))
-    if script == "regimes":
-        tables["ablation"] = quality.ablation_table(quality.Results(quality.RESULTS))
-    else:
-        tables |= importlib.import_module("families").stored_tables()
+def test_docs_match_the_recorded_results(quality):
+    larger = importlib.import_module("larger_model")
+    tables = quality.tables(quality.Results(quality.RESULTS)) | importlib.import_module("families").stored_tables()
+    tables["larger_model"] = larger.table(larger.stored_runs(larger.Records(larger.RESULTS)))
+    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read("docs/quality.md")))
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
-def test_plot_matches_the_recorded_results(quality):
-    assert quality.PLOT.read_text("utf-8") == quality.plot(quality.Results(quality.RESULTS))
+def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(quality):
+    larger = importlib.import_module("larger_model")
+    records = larger.stored_runs(larger.Records(larger.RESULTS))
+    losses = {name: records[name].outcome.loss for name in larger.LABELS}
+    for name, label in larger.LABELS.items():
+        assert f"{label}: {losses[name]:.3f}" in read("docs/larger-model.svg")
+    for name in larger.FLEETS:
+        assert f"{100 * (losses[name] / losses['alone'] - 1):.1f} % higher" in read("README.md")
 
 
 def test_pages_show_the_stored_result_of_the_whole_job():

@@ -41,23 +41,36 @@ def test_torchft_gets_the_interval_that_is_most_efficient_on_each_link(race, sce
     assert fast["interval"] < slow["interval"] < very_slow["interval"]
 
 
+@pytest.mark.parametrize(("rate", "momentum"), [(0.032, 0.001), (0.0005, 0.9)])
+def test_search_for_torchft_continues_beyond_its_candidates(race, scenario, rate, momentum):
+    def measure(entry):
+        loss = 400 / entry.steps
+        if entry.system != race.ALONE:
+            loss += abs(math.log(entry.settings["learning_rate"] / rate)) + abs(entry.settings["momentum"] - momentum)
+        return race.Result(entry, "", loss)
+
+    tuned = race.tune("torchft, DiLoCo", scenario.SLOW, 400, measure)
+    assert (tuned["learning_rate"], tuned["momentum"]) == (rate, momentum)
+
+
 def test_model_takes_20_steps_to_upload_on_the_slowest_link(race, scenario):
     num_bits = 16 * importlib.import_module("race_systems").num_parameters()
     upload_seconds = num_bits / (scenario.LINKS[scenario.VERY_SLOW].mbps * 1e6)
     assert round(upload_seconds / scenario.STEP_SECONDS) == 20
 
 
-def test_all_systems_get_the_same_kills_which_depend_on_the_seed(race):
+def test_all_systems_get_the_same_kills_which_depend_on_the_seed(race, scenario):
     def measure(entry):
         return race.Result(entry, "", 2.0, num_batches=entry.steps * race.BATCHES_PER_STEP)
 
-    def kills_of(seed):
-        results = race.race(race.parse_options(["--seed", seed]), measure)
+    def kills_of(seed, links=(scenario.FAST, scenario.SLOW)):
+        results = race.race(race.parse_options(["--seed", seed, "--links", *links]), measure)
         (kills,) = {tuple(result.entry.kills) for result in results}
         return kills
 
     assert len(kills_of("1")) == 5
     assert kills_of("1") != kills_of("2")
+    assert kills_of("1", [scenario.VERY_SLOW]) == ()
 
 
 def test_system_that_needs_hours_is_extrapolated_from_its_step_time_and_marked(race, scenario):
@@ -65,10 +78,11 @@ def test_system_that_needs_hours_is_extrapolated_from_its_step_time_and_marked(r
         if not entry.links:
             return race.Result(entry, "", 2.0)
         assert (entry.steps, entry.num_kills) == (4, 0)
-        return race.Result(entry, "", 8.0, num_batches=20, overrun_seconds=10 * 19.4)  # ten passes of 20 s
+        # There are ten passes of 20 s.
+        return race.Result(entry, "", 8.0, num_batches=20, overrun_seconds=10 * 19.4, num_bytes=50_000_000)
 
     results = race.race(race.parse_options(["--systems", "DDP", "--links", scenario.VERY_SLOW]), measure)
-    assert race.table(results, measure).endswith("| DDP (extrapolated) | 8,005 |  | 2.000 | 0.03 |")
+    assert race.table(results, measure).endswith("| DDP (extrapolated) | 8,005 |  | 2.000 | 0.03 | 5.00 |")
 
 
 def test_retained_work_shows_a_loss_and_ends_with_the_run(race):
@@ -98,6 +112,7 @@ def test_efficiency_counts_the_time_of_one_machine_for_the_same_loss_and_seed(ra
 
     result = race.Result(race.Entry("DDP", {}, 400, 1, "fast", num_kills=5), "", loss, seconds=300)
     assert race.efficiency(result, measure) == pytest.approx(seconds_alone / 800)
+    assert race.speedup(result, measure) == pytest.approx(seconds_alone / 300)
 
 
 @pytest.mark.parametrize(("gap", "expected"), [(0.4, 2.4), (0.6, 2.0)])
@@ -124,13 +139,16 @@ def test_pages_show_every_timed_result_and_none_was_disturbed(race):
         assert result.overslept_seconds < 0.01 * result.entry.machine_seconds(result.seconds)
 
 
-def test_readme_shows_every_mode_of_every_system_on_every_link(race):
+def test_readme_shows_every_mode_of_every_system_on_every_link(race, scenario):
     results = race.race(race.parse_options([]), race.stored_run)
     readme = (BENCHMARKS.parent / "README.md").read_text("utf-8").replace("*", "")
     for system in race.SYSTEMS.keys() - {"DDP, instant starts"}:
         cells = [
-            f"{100 * race.efficiency(result, race.stored_run):.0f} %" + " (extrapolated)" * result.is_extrapolated
+            f"{race.speedup(result, race.stored_run):.1f}" + " (extrapolated)" * result.is_extrapolated
             for result in results
             if result.entry.system == system
         ]
-        assert f"{system} | {' | '.join(cells)} |" in readme
+        (num_bytes,) = (
+            one.num_bytes for one in results if (one.entry.system, one.entry.links) == (system, scenario.SLOW)
+        )
+        assert f"{system} | {' | '.join(cells)} | {num_bytes / 1e9:.1f} |" in readme

@@ -24,6 +24,13 @@ def test_manual_shows_the_stored_results(load):
         assert shown.get(name, "").strip() == table
 
 
+def test_readme_compares_all_situations_on_the_same_seeds(load):
+    speedup = load("speedup")
+    runs = speedup.Runs(speedup.RESULTS)
+    assert speedup.situations_table(runs) in speedup.README.read_text("utf-8")
+    assert {tuple(sorted(runs.stored(row.job))) for row in speedup.SITUATIONS.values()} == {(101, 102, 103)}
+
+
 def test_plan_shows_the_range_of_the_stored_results(load):
     speedup = load("speedup")
     runs = speedup.Runs(speedup.RESULTS)
@@ -72,9 +79,9 @@ def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, mon
     monkeypatch.setattr(results, "training_stamp", lambda _, is_baseline: source)
     monkeypatch.setattr(results, "train_alone", lambda recipe, seed: results.Outcome(1.0, recipe.seconds))
     monkeypatch.setattr(results, "train_together", train_together)
-    assert check() == (True, "3.00 (2.00), 3.00 (2.00)")
+    assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
     speedups[True] = [1, 4, 1]
-    assert check() == (True, "3.00 (2.00), 3.00 (2.00)")
+    assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
     source = "new"
     assert check() == (False, "1.00 (2.00), 4.00 (2.00), 1.00 (2.00)")
 

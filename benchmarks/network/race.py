@@ -9,11 +9,13 @@ Every system gets the same kills, so a slower one does not get more of them. A k
 machine, which closes their connections. The machine is replaced after 20 s. Libraries are imported ahead of time, and
 each new training process sleeps 5 s instead. That includes the workers that torchrun restarts on the other machines.
 "DDP, instant starts" omits this sleep, to show what it costs. The clock stops when the first machine saves the model.
+At 1 Mbit/s, no machine is killed, because one recovery of torchft would outlast the time between two kills.
 
 The efficiency is the time that one reliable machine needs for the same held-out loss, divided by the time that the
 three machines were up. All systems use the learning rate and the warm-up that are best for one machine on seed 0.
-torchft's DiLoCo also gets the best of several settings for each link on that seed, while hf-diloco uses its defaults.
-A system that would need hours takes only a few steps. Its result is extrapolated, as if the kills cost it nothing.
+torchft's DiLoCo is tuned further for each link on that seed, while hf-diloco uses its defaults. The search takes the
+best of several settings, and then changes its rate and its momentum until neither helps.
+A system that would need hours takes only a few steps, and its time and its traffic are extrapolated.
 
 Needs root, gcc, iproute2, dict-gcide, idle cores, torchft 0.2.0, and OpenTelemetry 1.39, which torchft can still
 import. A stored run is repeated only if its code has changed. All runs together take about two hours.
@@ -35,7 +37,7 @@ from pathlib import Path
 from race_machine import loss_alone
 from race_results import RESULTS, Result, read_results, store_result
 from race_runs import run
-from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, LINKS, MACHINES, START_SECONDS, Entry, draw_kills
+from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, LINKS, MACHINES, START_SECONDS, VERY_SLOW, Entry, draw_kills
 from race_systems import ALONE, OURS, SYSTEMS, TUNING_SEED, Measure, share_of_recipe, tune, tune_recipe
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
@@ -83,11 +85,20 @@ def stored_run(entry: Entry) -> Result:
     return next(result for result in _published_results() if result.entry == entry)
 
 
+def _seconds_alone(result: Result, measure: Measure) -> float:
+    """Return the time that one machine needs for the loss of a run, counting only its start and its batches."""
+    num_batches = share_of_recipe(result, measure) * result.entry.steps * BATCHES_PER_STEP
+    return START_SECONDS + num_batches * BATCH_SECONDS
+
+
+def speedup(result: Result, measure: Measure) -> float:
+    """Return the speedup at equal quality."""
+    return _seconds_alone(result, measure) / result.seconds
+
+
 def efficiency(result: Result, measure: Measure) -> float:
-    """Return the efficiency at equal quality. One machine is charged only for its start and its batches."""
-    entry = result.entry
-    num_batches = share_of_recipe(result, measure) * entry.steps * BATCHES_PER_STEP
-    return (START_SECONDS + num_batches * BATCH_SECONDS) / entry.machine_seconds(result.seconds)
+    """Return the efficiency at equal quality."""
+    return _seconds_alone(result, measure) / result.entry.machine_seconds(result.seconds)
 
 
 def extrapolate(entry: Entry, measure: Measure) -> Result:
@@ -98,7 +109,10 @@ def extrapolate(entry: Entry, measure: Measure) -> Result:
     seconds = START_SECONDS + entry.steps * step_seconds
     alone = measure(Entry(ALONE, tune_recipe(entry.steps, measure), entry.steps, entry.seed))
     retained = [[0.0, 0.0], [START_SECONDS, 0.0], [seconds, 1.0]]
-    return Result(entry, sample.source, alone.loss, seconds, retained=retained, is_extrapolated=True)
+    num_bytes = sample.num_bytes * entry.steps // NUM_SAMPLE_STEPS
+    return Result(
+        entry, sample.source, alone.loss, seconds, num_bytes=num_bytes, retained=retained, is_extrapolated=True
+    )
 
 
 def race(options: argparse.Namespace, measure: Measure) -> list[Result]:
@@ -107,20 +121,21 @@ def race(options: argparse.Namespace, measure: Measure) -> list[Result]:
         system = SYSTEMS[name]
         if links in system.settings:
             settings = tune(name, links, options.steps, measure)
-            entry = Entry(name, settings, options.steps, options.seed, links, options.kills)
+            num_kills = 0 if links == VERY_SLOW else options.kills
+            entry = Entry(name, settings, options.steps, options.seed, links, num_kills)
             results.append(extrapolate(entry, measure) if links in system.extrapolated else measure(entry))
     return results
 
 
 def table(results: list[Result], measure: Measure) -> str:
-    lines = ["| Links | System | Seconds | Paused | Loss | Efficiency |", "|---|---|--:|--:|--:|--:|"]
+    lines = ["| Links | System | Seconds | Paused | Loss | Efficiency | GB |", "|---|---|--:|--:|--:|--:|--:|"]
     for result in results:
         entry = result.entry
         name, paused = entry.system, f"{result.paused_seconds / entry.machine_seconds(result.seconds):.0%}"
         if result.is_extrapolated:
             name, paused = f"{name} (extrapolated)", ""
         cells = [entry.links, name, f"{result.seconds:,.0f}", paused, f"{result.loss:.3f}"]
-        lines.append(f"| {' | '.join(cells)} | {efficiency(result, measure):.2f} |")
+        lines.append(f"| {' | '.join(cells)} | {efficiency(result, measure):.2f} | {result.num_bytes / 1e9:.2f} |")
     return "\n".join(lines)
 
 

@@ -26,7 +26,7 @@ class System(NamedTuple):
     Attributes:
         file: The module that runs it.
         settings: Its settings on each kind of link on which it races.
-        candidates: Further settings, among which it may choose for each kind of link.
+        candidates: Further settings. The search for each kind of link starts from the best of them.
         extrapolated: The links on which it would need hours, so that only a few steps are timed.
     """
 
@@ -74,6 +74,8 @@ _TORCHFT_DILOCO = (
     {"interval": 4, "delay": 1, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5, "learning_rate": 0.002},
     {"interval": 50, "delay": 24, "alpha": 0.5, "outer_lr": 1.0, "momentum": 0.5, "learning_rate": 0.002},
 )
+# PyTorch's Nesterov momentum must be positive, so the first value stands for no momentum.
+_MOMENTUMS = (0.001, 0.2, 0.5, 0.8, 0.9)
 _OURS = {"syncer": "--recipe-learners 1"}
 ALONE, OURS = "One machine", "hf-diloco"
 SYSTEMS = {
@@ -131,12 +133,24 @@ def _expected_step_seconds(candidate: Settings, links: str) -> float:
     return STEP_SECONDS + waited_seconds * _NUM_TORCHFT_FRAGMENTS / candidate["interval"]
 
 
+def _diloco_neighbors(candidate: Settings) -> list[Settings]:
+    """Return the settings with half and twice the learning rate, and with the next lower and higher momentum."""
+    lower = [momentum for momentum in _MOMENTUMS if momentum < candidate["momentum"]]
+    higher = [momentum for momentum in _MOMENTUMS if momentum > candidate["momentum"]]
+    changes = [{"learning_rate": candidate["learning_rate"] * factor} for factor in (0.5, 2)]
+    changes += [{"momentum": momentum} for momentum in lower[-1:] + higher[:1]]
+    return [candidate | change for change in changes]
+
+
 def tune(name: str, links: str, steps: int, measure: Measure) -> Settings:
-    """Return the settings that a system races with. It gets the candidate that is most efficient on these links."""
+    """Return the settings that a system races with. If it has candidates, search for the most efficient settings."""
     system, recipe = SYSTEMS[name], tune_recipe(steps, measure)
+    if not system.candidates:
+        return recipe | system.settings[links]
 
-    def expected_efficiency(candidate: Settings) -> float:
-        untimed = measure(Entry(name, recipe | system.settings[FAST] | candidate, steps, TUNING_SEED))
-        return share_of_recipe(untimed, measure) / _expected_step_seconds(candidate, links)
+    def cost(candidate: Settings) -> float:
+        untimed = measure(Entry(name, system.settings[FAST] | candidate, steps, TUNING_SEED))
+        return -share_of_recipe(untimed, measure) / _expected_step_seconds(candidate, links)
 
-    return recipe | system.settings[links] | max(system.candidates, key=expected_efficiency, default={})
+    start = min((recipe | candidate for candidate in system.candidates), key=cost)
+    return system.settings[links] | hill_climb(start, _diloco_neighbors, cost)

@@ -69,7 +69,8 @@ def tables(families: list[str], loss: Loss) -> dict[str, str]:
 def stored_tables() -> dict[str, str]:
     """Return the published tables, whichever code produced their results."""
     runs = Runs(RESULTS)
-    return tables(list(FAMILIES), lambda run: runs.stored(run)[SEED].outcome.loss)
+    rendered = tables([TINY_OPT], lambda run: runs.stored(run)[SEED].outcome.loss)
+    return {"short_run": rendered["short_run"]}
 
 
 def main() -> None:

@@ -3,9 +3,10 @@
 Transformers' Llama has 5.1 M parameters, a width of 256 and a context of 128. It trains once on 5.1 M BPE tokens of an
 English dictionary, and stands for 1 B parameters in the times of transfers, copies and merges, and in the traffic. One
 machine takes 12 s for a step of 8 batches. The rate and the warm-up are the best for one machine, on another seed and
-a tenth of the steps. The fleets use --recipe-learners 1, and otherwise the defaults.
+a tenth of the steps, with a warm-up of at most half of the run. The fleets use --recipe-learners 1, and otherwise the
+defaults.
 
-    python benchmarks/quality/larger_model.py                # trains the runs that are not stored yet
+    python benchmarks/quality/larger_model.py --docs         # trains what is missing, and updates docs/quality.md
     python benchmarks/quality/larger_model.py --again home   # replaces a stored run
 
 A run takes about an hour of one core, and is stored when it ends. Several commands can train different runs at once.
@@ -23,7 +24,7 @@ from typing import NamedTuple
 from failures import Failures
 from family_models import LARGER_LLAMA
 from hill_climb import hill_climb
-from quality_results import SEARCH_SEED
+from quality_results import SEARCH_SEED, markdown, update_page
 from quality_runs import use_one_thread
 from quality_tasks import Learner
 from speedup_results import name_of
@@ -36,11 +37,13 @@ SEED = 101
 NUM_STEPS, STEP_SECONDS = 1650, 12
 EVALUATE_EVERY_STEPS = NUM_STEPS // 10
 FIRST_RECIPE = Recipe("bpe", 0.002, NUM_STEPS // 10, batch_size=24, family=LARGER_LLAMA, warmup_share=0.2)
+# A short run gains from warming up for 132 of its 165 steps. The long run needs no such share to get as many steps.
+MAX_WARMUP_SHARE = 0.5
 FLEETS = {
     "spot": {"links": "regions", "failures": Failures(mean_up_seconds=1800, away_seconds=120)},
     "home": {"links": "home"},
 }
-NAMES = ("alone", *FLEETS)
+LABELS = {"alone": "One machine", "spot": "Four spot machines, 200 Mbit/s", "home": "Four homes, 20/100 Mbit/s"}
 
 
 class Record(NamedTuple):
@@ -107,7 +110,7 @@ class Records:
 def _neighbors(recipe: Recipe) -> list[Recipe]:
     rates = [replace(recipe, lr=recipe.lr * factor) for factor in (0.5, 2)]
     warmups = [replace(recipe, warmup_share=recipe.warmup_share * factor) for factor in (0.5, 2)]
-    return [one for one in rates + warmups if one.warmup_share < 1]
+    return [one for one in rates + warmups if one.warmup_share <= MAX_WARMUP_SHARE]
 
 
 def runs(records: Records, num_steps: int = NUM_STEPS) -> dict[str, Recipe | Job]:
@@ -118,9 +121,32 @@ def runs(records: Records, num_steps: int = NUM_STEPS) -> dict[str, Recipe | Job
     return {"alone": recipe, **jobs}
 
 
+def stored_runs(records: Records, num_steps: int = NUM_STEPS) -> dict[str, Record]:
+    """Return the records of the compared runs by name, omitting those that are missing."""
+    return {name: record for name, run in runs(records, num_steps).items() if (record := records.stored(run, SEED))}
+
+
+def table(by_name: dict[str, Record]) -> str:
+    """Compare the runs with one machine's, as Markdown."""
+    rows = []
+    for name, record in by_name.items():
+        outcome = record.outcome
+        row = {"Run": LABELS[name], "Hours": f"{outcome.seconds / 3600:.1f}", "Loss": f"{outcome.loss:.3f}"}
+        of_fleet = {
+            "Change": f"{100 * (outcome.loss / by_name['alone'].outcome.loss - 1):+.1f} %",
+            "Crashes": str(outcome.num_failures),
+            "Interval": f"{outcome.mean_interval:.0f}",
+            "Total GB": f"{outcome.bytes_moved / 1e9:,.0f}",
+        }
+        rows.append(row | (of_fleet if name in FLEETS else dict.fromkeys(of_fleet, "")))
+    return markdown(rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--again", nargs="+", choices=NAMES, help="train only these runs, even if they are stored")
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--docs", action="store_true", help="update the table of docs/quality.md")
+    choice.add_argument("--again", nargs="+", choices=LABELS, help="train only these runs, even if they are stored")
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--steps", type=int, default=NUM_STEPS, help="of the compared runs")
     options = parser.parse_args()
@@ -128,9 +154,11 @@ def main() -> None:
     records = Records(options.results)
     by_name = runs(records, options.steps)
     obtain = records.train if options.again else records.measure
-    for name in options.again or NAMES:
+    for name in options.again or LABELS:
         outcome = obtain(by_name[name], SEED).outcome
         print(f"{name}: loss {outcome.loss:.4f}, {outcome.seconds:,.0f} s, {outcome.bytes_moved / 1e9:,.0f} GB")
+    if options.docs:
+        update_page({"larger_model": table(stored_runs(records, options.steps))})
 
 
 if __name__ == "__main__":

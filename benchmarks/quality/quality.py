@@ -23,14 +23,11 @@ from pathlib import Path
 
 import numpy as np
 from post_training import METHODS, Dpo
-from quality_results import PAGE, Results, interval_cell, loss_cells, loss_change, markdown, update_page, with_seeds_of
+from quality_results import Results, interval_cell, loss_cells, loss_change, markdown, update_page, with_seeds_of
 from quality_runs import Result, Setup, use_one_thread
 from quality_tasks import TASKS
-from size_plot import size_plot
 
 RESULTS = Path(__file__).with_name("quality_results.jsonl")
-ABLATION_PAGE = Path(__file__).with_name("README.md")
-PLOT = PAGE.with_name("quality-by-size.svg")
 MIN_PROGRESS = 0.9
 MAX_MARGIN = 1.2  # the progress of DPO
 MAX_FORGETTING = 1.25
@@ -82,10 +79,6 @@ def _ablation(label: str, setup: Setup, divisor: int = 1) -> Row:
     return Row(label, setup, divisor, max_seeds=1)
 
 
-SIZES = {
-    size: Row(f"{size:,} parameters in layers, 20 tokens each", Setup(task), max_change=0.01, max_seeds=num_seeds)
-    for size, task, num_seeds in [(10_000, "size_10k", 3), (27_000, "size_27k", 3), (107_000, "size_107k", 1)]
-}
 TABLES = {
     "post_training": [
         *_at_two_rates(8, sft="SFT", lora="SFT, LoRA of rank 8", dpo="DPO", lora_dpo="DPO, LoRA of rank 8"),
@@ -102,15 +95,17 @@ TABLES = {
         Row("16 experts", Setup("experts"), max_change=0.03, max_seeds=1),
         Row("Two sites with English, two with code", Setup("sites"), max_change=0.03, max_seeds=1),
         Row("Three learners join halfway", Setup("bpe", num_late=3), max_change=0.03, max_seeds=1),
-        *SIZES.values(),
+        Row("One small layer, 400 steps", Setup("size_10k"), max_change=0.01),
+        Row("Two small layers, 1,050 steps", Setup("size_27k"), max_change=0.01),
+        Row("Two wider layers, 4,170 steps", Setup("size_107k"), max_change=0.01, max_seeds=1),
     ],
     "algorithms": [
         _algorithm("Standard DiLoCo", is_synchronous=True, outer_lr=0.7, outer_momentum=0.9),
         _algorithm("The same, momentum 0.6", is_synchronous=True, outer_lr=0.7, outer_momentum=0.6),
         _algorithm("`--preset paper`", preset="paper"),
         _algorithm("The same, momentum 0.6", preset="paper", outer_lr=0.7, outer_momentum=0.6),
-        _algorithm("Defaults"),
-        _algorithm("Defaults, int4", wire_format="int4"),
+        _algorithm("Defaults, bf16", wire_format="bf16"),
+        _algorithm("Defaults (int4)"),
         _algorithm("Defaults, int2", wire_format="int2"),
     ],
 }
@@ -197,12 +192,6 @@ def ablation_table(results: Results) -> str:
     return markdown(lines)
 
 
-def plot(results: Results) -> str:
-    """Return the change in loss at each measured size as an SVG image."""
-    runs = {size: row.runs(results) for size, row in SIZES.items()}
-    return size_plot({size: [loss_change([run], theirs) for run in ours] for size, (ours, theirs) in runs.items()})
-
-
 def select(pattern: str) -> list[Row]:
     rows = [row for table in (*TABLES.values(), ABLATION) for row in table if re.search(pattern, row.setup.name)]
     if not rows:
@@ -230,7 +219,7 @@ def main() -> int:
     parser.add_argument("--seeds", nargs="+", type=int, default=[41, 42, 43, 44, 45])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--no-search", action="store_true", help="use the best learning rates that are recorded")
-    parser.add_argument("--docs", action="store_true", help="update the tables and the plot of docs/quality.md")
+    parser.add_argument("--docs", action="store_true", help="update the tables of docs/quality.md")
     parser.add_argument("--report", action="store_true", help="do not train")
     options = parser.parse_args()
     results, rows = Results(options.results), select(options.only)
@@ -241,8 +230,6 @@ def main() -> int:
     print(*rendered.values(), ablation, sep="\n\n")
     if options.docs:
         update_page(rendered)
-        update_page({"ablation": ablation}, ABLATION_PAGE)
-        PLOT.write_text(plot(results), "utf-8")
     missed = [row for row in _measured(results, rows) if row not in ABLATION and not compare(results, row)[1]]
     for row in missed:
         print(f"Missed its target: {row.setup.name} at {1 / row.divisor:g} times the best rate")

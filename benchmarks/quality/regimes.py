@@ -1,7 +1,7 @@
 """Measure the held-out loss with long steps, slow learners, slow links and outages.
 
     python benchmarks/quality/regimes.py --report             # print the tables of the recorded results
-    python benchmarks/quality/regimes.py --docs               # run what is missing or stale, then update its README.md
+    python benchmarks/quality/regimes.py                      # run what is missing or stale
     python benchmarks/quality/regimes.py --only "^medium" --results new.jsonl    # measure some rows again
 
 The runs use virtual time, like those of quality.py. Each result is appended to a file, so that an interrupted command
@@ -16,11 +16,10 @@ import statistics
 from dataclasses import replace
 from pathlib import Path
 
-from quality_results import Results, loss_cells, markdown, update_page, with_seeds_of
+from quality_results import Results, loss_cells, markdown, with_seeds_of
 from quality_runs import Absence, Setup, use_one_thread
 
 RESULTS = Path(__file__).with_name("regimes_results.jsonl")
-PAGE = Path(__file__).with_name("README.md")
 LEARNING_RATE = 2e-3
 EQUAL = Setup("short")
 FOUR = replace(EQUAL, step_seconds=(1, 1.03, 1.1, 1.2), jitter=0.05)
@@ -98,7 +97,6 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[41])
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--report", action="store_true", help="do not train")
-    parser.add_argument("--docs", action="store_true", help="update the tables of benchmarks/quality/README.md")
     options = parser.parse_args()
     results = Results(options.results)
     if not options.report:
@@ -106,8 +104,6 @@ def main() -> None:
         run_missing(results, options.only, options.seeds)
     rendered = tables(results)
     print(*rendered.values(), sep="\n\n")
-    if options.docs:
-        update_page(rendered, PAGE)
 
 
 if __name__ == "__main__":

@@ -8,13 +8,13 @@ of such a model. A step of the recipe takes 3 s, including 66 ms for the optimiz
 A fleet pre-trains with steps of 60 s, on machines that fail or differ. Its efficiency at equal quality divides the same
 time of one machine by the time for which the fleet's machines were up, weighted by their speeds.
 
-    python benchmarks/quality/speedup.py --docs     # measures what is missing or stale, and updates docs/benchmarks.md
+    python benchmarks/quality/speedup.py --docs     # measures what is missing or stale, and updates the pages
     python benchmarks/quality/speedup.py --only "LoRA: 4 home" Fleet --results new.jsonl
     python benchmarks/quality/speedup.py --report   # prints the stored results, and checks nothing
     python benchmarks/quality/speedup.py --search   # compares each best rate with its neighbors, on seed 0
 
-Exits with 1 unless most seeds of each row meet its target. A row ends early once they have. The first seed of a recipe
-also runs without --recipe-learners. Needs gcc and dict-gcide.
+Exits with 1 unless most seeds of each row meet its target. All rows count their seeds from the same one. The first seed
+of a recipe also runs without --recipe-learners. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from speedup_results import Record, Runs
 from speedup_runs import Job, Recipe
 
 PAGE = Path(__file__).parents[2] / "docs" / "benchmarks.md"
+README = PAGE.parents[1] / "README.md"
 RESULTS = Path(__file__).with_name("speedup_results.jsonl")
-SEEDS = (101, 102, 103)
+FIRST_SEED = 101
 # Each has the best rate for one machine.
 RECIPES = {
     "SFT": Recipe("sft", 0.004),
@@ -55,26 +56,36 @@ class Row(NamedTuple):
     job: Job
     target: float | None = None
     is_fleet: bool = False
+    num_seeds: int = 1
+
+    @property
+    def seeds(self) -> list[int]:
+        return list(range(FIRST_SEED, FIRST_SEED + self.num_seeds))
 
     @property
     def label(self) -> str:
         """The text by which ``--only`` selects the row."""
         if self.is_fleet:
-            return f"Fleet: {self.name}"
+            return f"Fleet: {self.name}, {self.job.links}"
         return f"{self.name}: {self.job.num_machines} {self.job.links}, accumulation {self.job.accumulation}"
 
     @property
     def plain_job(self) -> Job:
         return replace(self.job, uses_option=False)
 
+    def speedup(self, record: Record) -> float:
+        return record.share * self.job.seconds_alone / record.outcome.seconds
+
+    def efficiency(self, record: Record) -> float:
+        return record.share * self.job.seconds_alone / record.outcome.machine_seconds
+
     def score(self, record: Record) -> float:
-        """Return a run's speedup at equal quality, or its efficiency if the row is a fleet."""
-        seconds = record.outcome.machine_seconds if self.is_fleet else record.outcome.seconds
-        return record.share * self.job.seconds_alone / seconds
+        """Return the figure to which the target applies."""
+        return self.efficiency(record) if self.is_fleet else self.speedup(record)
 
 
-def _recipe(name: str, target: float | None, **job: object) -> Row:
-    return Row(name, Job(RECIPES[name], **job), target)
+def _recipe(name: str, target: float | None, num_seeds: int = 1, **job: object) -> Row:
+    return Row(name, Job(RECIPES[name], **job), target, num_seeds=num_seeds)
 
 
 def _low_rate(name: str, target: float, **job: object) -> Row:
@@ -82,38 +93,55 @@ def _low_rate(name: str, target: float, **job: object) -> Row:
     return Row(f"{name}, low rate", Job(replace(best, lr=best.lr / 10), **job), target)
 
 
-def _fleet(name: str, target: float, **job: object) -> Row:
-    return Row(name, Job(RECIPES["Pre-training"], accumulation=8, step_seconds=60, **job), target, is_fleet=True)
+def _fleet(name: str, target: float, num_seeds: int = 1, **fleet: object) -> Row:
+    job = Job(RECIPES["Pre-training"], accumulation=8, step_seconds=60, **fleet)
+    return Row(name, job, target, is_fleet=True, num_seeds=num_seeds)
 
 
 # Four machines take a step in 15 s.
 _CRASHES = Failures(mean_up_seconds=3000, away_seconds=300)
 _ZONE = Failures(mean_up_seconds=1500, away_seconds=600, notice_seconds=120, are_shared=True, start_spread_seconds=30)
 _PART_TIME = Failures(mean_up_seconds=3000, away_seconds=3000, notice_seconds=120, num_reliable=2)
+_RELIABLE = _fleet("4 reliable machines", 0.9, num_seeds=3)
+_SPOT = _fleet("4 that each crash every 200 steps", 0.85, num_seeds=3, links="regions", failures=_CRASHES)
+_MANY = _fleet("16 reliable machines", 0.7, num_seeds=3, num_machines=16)
+_HOME_LORA = _recipe("LoRA", 3.2, num_seeds=3, links="home")
+_HOME_SFT = Row("SFT", Job(replace(RECIPES["SFT"], num_steps=3200), links="home"), 2.0, num_seeds=3)
+# The README shows the medians of these rows.
+SITUATIONS = {
+    "Pre-training, 4 machines": _RELIABLE,
+    "Pre-training, 16 machines": _MANY,
+    "Pre-training, 4 spot machines in several regions": _SPOT,
+    "LoRA, 4 homes": _HOME_LORA,
+    "Full fine-tuning, 4 homes": _HOME_SFT,
+}
+_LINK_RATES = {"fast": "10 Gbit/s", "regions": "200 Mbit/s", "home": "20/100 Mbit/s"}
 ROWS = [
     _recipe("SFT", 3.2),
-    Row("SFT", Job(replace(RECIPES["SFT"], num_steps=3200), links="home"), 2.0),
-    _recipe("LoRA", 3.2, links="home"),
+    _HOME_SFT,
+    _HOME_LORA,
     _recipe("LoRA", None, num_machines=16, accumulation=2),
-    _recipe("DPO with LoRA", 1.7, num_machines=2),
-    _recipe("Pre-training", 3.2),
+    _recipe("DPO with LoRA", 1.7, num_seeds=5, num_machines=2),
+    _recipe("DPO with LoRA", 3.2, num_seeds=5),
     _low_rate("GRPO", 2.5, accumulation=1),
     _recipe("Muon", None, accumulation=2),
-    _fleet("4 reliable machines", 0.9),
-    _fleet("4 that each crash every 200 steps", 0.92, failures=_CRASHES),
+    _RELIABLE,
+    _fleet("4 reliable machines", 0.85, links="regions"),
+    _SPOT,
     _fleet("4 in a zone that is reclaimed every 100 steps", 0.84, failures=_ZONE),
-    _fleet("The same, resuming the optimizer", 0.79, failures=replace(_ZONE, keeps_optimizer=True)),
     _fleet("3 with speeds of 1, 1/2 and 1/4", 0.9, num_machines=3, speeds=(1, 0.5, 0.25)),
-    _fleet("2, and 2 more for half of the time", 0.85, failures=_PART_TIME),
-    _fleet("16 reliable machines", 0.7, num_machines=16),
-    _fleet("16 with ideal data-parallel training", 0, num_machines=16, is_ideal=True),
+    _MANY,
+    _fleet("16 with ideal data-parallel training", 0, num_seeds=3, num_machines=16, is_ideal=True),
 ]
 # These rows run only if --only selects them, and the manual does not show them.
 FURTHER_ROWS = [
+    _fleet("4 that each crash every 200 steps", 0.92, failures=_CRASHES),
+    _fleet("4 in a zone, resuming the optimizer", 0.79, failures=replace(_ZONE, keeps_optimizer=True)),
+    _fleet("2, and 2 more for half of the time", 0.85, failures=_PART_TIME),
+    _recipe("Pre-training", 3.2),
     _recipe("LoRA", 1.7, num_machines=2, links="home"),
     _recipe("LoRA", 2.5, accumulation=1),
     _low_rate("LoRA", 3.2, links="home"),
-    _recipe("DPO with LoRA", 3.2),
     _recipe("DPO with LoRA", 2.5, accumulation=1),
     _recipe("Pre-training", 1.7, num_machines=2),
     _recipe("GRPO", 2.5, accumulation=1),
@@ -135,9 +163,7 @@ def meets_target(row: Row, runs: Runs, seeds: list[int], *, compares: bool) -> b
             plain_score = row.score(runs.measure(row.plain_job, seed))
             is_met = is_met and (score >= plain_score or not compares)
         num_met += is_met
-        if 2 * num_met > len(seeds):
-            return True
-    return False
+    return 2 * num_met > len(seeds)
 
 
 def cells(row: Row, runs: Runs) -> dict[str, str]:
@@ -146,12 +172,13 @@ def cells(row: Row, runs: Runs) -> dict[str, str]:
     records = [record for _, record in sorted(runs.stored(job).items())]
     shared = {
         "Interval": f"{statistics.mean(record.outcome.mean_interval for record in records):.0f}",
-        "Share of the recipe": ", ".join(f"{record.share:.2f}" for record in records),
+        "GB": _gigabytes(records),
+        "Target": f"{row.target:g}" if row.target else "",
     }
     if row.is_fleet:
         failures = ", ".join(str(record.outcome.num_failures) for record in records)
         efficiencies = ", ".join(f"{row.score(record):.2f}" for record in records)
-        return {"Fleet": row.name, **shared, "Failures": failures, "Efficiency": efficiencies}
+        return {"Fleet": row.name, "Links": job.links, "Failures": failures, **shared, "Efficiency": efficiencies}
     return {
         "Recipe": row.name,
         "Steps": f"{job.recipe.num_steps:,}",
@@ -160,6 +187,11 @@ def cells(row: Row, runs: Runs) -> dict[str, str]:
         **shared,
         "Speedup (without the option)": ", ".join(_comparison(row, record, runs) for record in records),
     }
+
+
+def _gigabytes(records: list[Record]) -> str:
+    num_bytes = statistics.median(record.outcome.bytes_moved for record in records)
+    return f"{num_bytes / 1e9:,.0f}" if num_bytes else ""
 
 
 def _comparison(row: Row, record: Record, runs: Runs) -> str:
@@ -178,6 +210,22 @@ def tables(runs: Runs) -> dict[str, str]:
     }
 
 
+def situations_table(runs: Runs) -> str:
+    """Return the README's table as Markdown, omitting rows without results."""
+    lines = []
+    for name, row in SITUATIONS.items():
+        if records := list(runs.stored(row.job).values()):
+            line = {
+                "Situation": name,
+                "Links": _LINK_RATES[row.job.links],
+                "Hours alone": f"{row.job.seconds_alone / 3600:.1f}",
+                "Speedup": f"{statistics.median(map(row.speedup, records)):.1f}",
+                "Total GB": _gigabytes(records),
+            }
+            lines.append(line)
+    return markdown(lines)
+
+
 def search(runs: Runs) -> None:
     for name, recipe in RECIPES.items():
         rates = [recipe.lr / 2, recipe.lr, recipe.lr * 2]
@@ -187,9 +235,9 @@ def search(runs: Runs) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--results", type=Path, default=RESULTS)
-    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
+    parser.add_argument("--seeds", type=int, nargs="+", help="instead of each row's own")
     parser.add_argument("--compare", action="store_true", help="require that no recipe is worse with the option")
-    parser.add_argument("--docs", action="store_true", help="update the tables of docs/benchmarks.md")
+    parser.add_argument("--docs", action="store_true", help="update the tables of docs/benchmarks.md and the README")
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", nargs="+", help="the rows whose labels begin with these words")
     choice.add_argument("--search", action="store_true")
@@ -211,13 +259,14 @@ def main() -> None:
     rows = [row for row in all_rows if row.label.startswith(tuple(options.only))] if options.only else ROWS
     for row in rows:
         if not options.report:
-            is_met = meets_target(row, runs, options.seeds, compares=options.compare)
+            is_met = meets_target(row, runs, options.seeds or row.seeds, compares=options.compare)
             print(" | ".join(cells(row, runs).values()), "" if is_met else "MISSED", flush=True)
             num_misses += not is_met
     if options.report:
         print(*tables(runs).values(), sep="\n\n")
     if options.docs:
         update_page(tables(runs), PAGE)
+        update_page({"situations": situations_table(runs)}, README)
     sys.exit(num_misses > 0)
 
 

@@ -1,6 +1,6 @@
-"""Draw the README's picture, docs/race.svg: `python docs/tools/picture.py`. Needs matplotlib.
+"""Draw the manual's pictures from stored results: `python docs/tools/picture.py`. Needs matplotlib.
 
-It plots the retained work against the clock, from the stored results of benchmarks/network/race.py.
+docs/race.svg shows benchmarks/network/race.py, and docs/larger-model.svg shows benchmarks/quality/larger_model.py.
 """
 
 import sys
@@ -11,15 +11,18 @@ import matplotlib.pyplot as plt
 
 DOCS = Path(__file__).parents[1]
 sys.path.insert(0, str(DOCS.parent / "benchmarks" / "network"))
+sys.path.insert(0, str(DOCS.parent / "benchmarks" / "quality"))
 
+import larger_model  # noqa: E402
 from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
 
-TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms"}
+TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms, no kills"}
 # These colors are readable on light and dark pages.
 TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
+CURVE_COLORS = {"alone": "#768390", "spot": "#14b8a6", "home": "#f59e0b"}
 MAX_PERCENT = 105
 
 
@@ -53,10 +56,8 @@ def draw_panel(axis: plt.Axes, results: dict[str, Result]) -> None:
     )
 
 
-def draw(results: list[Result]) -> plt.Figure:
+def draw_race(results: list[Result]) -> plt.Figure:
     """Return a figure with a panel for each kind of link."""
-    colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
-    plt.rcParams.update(dict.fromkeys(colored, TEXT_COLOR))
     figure, axes = plt.subplots(ncols=len(TITLES), figsize=(11, 4.8), sharey=True, layout="constrained")
     for axis, (links, title) in zip(axes, TITLES.items(), strict=True):
         draw_panel(axis, {result.entry.system: result for result in results if result.entry.links == links})
@@ -66,11 +67,32 @@ def draw(results: list[Result]) -> plt.Figure:
     return figure
 
 
+def draw_curves(records: dict[str, larger_model.Record]) -> plt.Figure:
+    """Return a figure with the held-out loss of the larger model's runs. A dot marks the saved model."""
+    figure, axis = plt.subplots(figsize=(7.5, 3.6), layout="constrained")
+    for name, record in records.items():
+        outcome = record.outcome
+        seconds, losses = zip(*record.curve, (outcome.seconds, outcome.loss), strict=True)
+        hours = [one / 3600 for one in seconds]
+        label = f"{larger_model.LABELS[name]}: {outcome.loss:.3f}"
+        axis.plot(hours, losses, "-o", markevery=[-1], markersize=5, color=CURVE_COLORS[name], label=label)
+    axis.set(xlim=(0, None), xlabel="Simulated hours", ylabel="Held-out loss")
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.legend(title="Final loss after the same tokens", alignment="left", frameon=False)
+    return figure
+
+
 def main() -> None:
-    """Write the picture."""
+    """Write the pictures."""
+    colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
+    plt.rcParams.update(dict.fromkeys(colored, TEXT_COLOR))
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race"})
-    figure = draw(race(parse_options([]), stored_run))
-    figure.savefig(DOCS / "race.svg", transparent=True, metadata={"Date": None, "Creator": None})
+    figures = {
+        "race.svg": draw_race(race(parse_options([]), stored_run)),
+        "larger-model.svg": draw_curves(larger_model.stored_runs(larger_model.Records(larger_model.RESULTS))),
+    }
+    for name, figure in figures.items():
+        figure.savefig(DOCS / name, transparent=True, metadata={"Date": None, "Creator": None})
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from hf_diloco.simulate.plan import Needs, Site, goodput, recommended
 EXAMPLE_NUM_STEPS = 10_000
 # The efficiency is the speedup at equal held-out loss, per machine. These are its lowest and highest values in
 # benchmarks/quality/speedup.py, for runs of up to 4 learners and for the larger ones, which have 16.
-MEASURED_EFFICIENCIES = {4: (0.61, 0.99), 16: (0.44, 0.66)}
+MEASURED_EFFICIENCIES = {4: (0.61, 0.99), 16: (0.44, 0.71)}
 
 
 @dataclass(frozen=True, kw_only=True)
