@@ -36,9 +36,7 @@ class LastStep:
 
     def may_finish_first(self) -> bool:
         """Return whether the callbacks are unlikely to write into the model."""
-        self._state_changes.check(self._state(), wait=True)
-        has_changed = bool(self._state_changes.changed) or self._trainable_edits.has_found_edit()
-        return not any(self._member.data.gather(has_changed or self._has_buffers))
+        return not any(self._member.data.gather(self._has_buffers or self._has_seen_write()))
 
     def finish_first(self, ending: Callable[[], None]) -> None:
         """Call ``ending``, which waits for the final model, and begin to watch that model's frozen parameters."""
@@ -59,6 +57,10 @@ class LastStep:
         else:
             yield
         self._amend()
+
+    def _has_seen_write(self) -> bool:
+        self._state_changes.check(self._state(), wait=True)
+        return bool(self._state_changes.changed) or self._trainable_edits.has_found_edit()
 
     def _amend(self) -> None:
         read, self._read_amendment = self._read_amendment, None
