@@ -16,6 +16,7 @@ RELEASES = (
     "9e787fb",
     "c479295",
     "d243d5c",
+    "ea3e16b",
 )
 RUNS = [
     (release, path.name.removesuffix(".tar.gz"))

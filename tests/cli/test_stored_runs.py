@@ -38,6 +38,7 @@ FORMATS = {
     "9e787fb": 7,
     "c479295": 8,
     "d243d5c": 9,
+    "ea3e16b": 10,
 }
 MERGE_RULES = {
     "b697e99": "rda-per-tensor",
@@ -51,6 +52,7 @@ MERGE_RULES = {
     "9e787fb": "rms",
     "c479295": "rms",
     "d243d5c": "rms",
+    "ea3e16b": "rms",
 }
 
 

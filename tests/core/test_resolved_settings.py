@@ -109,7 +109,7 @@ def test_stored_runs_keep_their_algorithm(release, tmp_path):
 
 @pytest.mark.parametrize(
     ("release", "merge"),
-    [("ec4ff43", "balanced"), ("d3ee530", "rms"), ("9e787fb", "rms"), ("c479295", "rms"), ("d243d5c", "rms")],
+    [("ec4ff43", "balanced"), *((release, "rms") for release in RELEASES[7:])],
 )
 def test_run_of_a_recent_release_keeps_its_rule_and_still_adapts(release, merge, tmp_path):
     config = config_from_dict(RunDirectory(unpack(release, "interrupted", tmp_path)).settings_of_run({}))
