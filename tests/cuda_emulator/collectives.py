@@ -41,6 +41,8 @@ def _run(name, *args):
     if not all(tensor.is_cuda for tensor in tensors):
         raise RuntimeError(f"{name}: tensors must be CUDA tensors")
     hosts = {id(tensor): on_host(tensor) for tensor in tensors}
+    if name == "_allgather_base_":  # NCCL checks only the sizes, but gloo also compares the shapes.
+        hosts = {key: host.view(-1) for key, host in hosts.items()}
     originals = {id(hosts[id(tensor)]): tensor for tensor in tensors}
     result = getattr(torch.ops.c10d, name).default(*map_tensors(lambda tensor: hosts[id(tensor)], args))
     dist.Work.unbox(result[-1] if isinstance(result, tuple) else result).wait()

@@ -96,7 +96,7 @@ def test_healthy_day_prints_at_most_500_lines_of_120_columns(output_of, eval_eve
     lines = output.splitlines()
     assert 96 <= output.count("training · step") < len(lines) <= 500, "at least every 15 minutes"
     assert max(map(len, lines)) <= 120
-    assert output.count("set --eval-every") == (eval_every is None)
+    assert output.count("none yet") == (eval_every is None)
     assert not [text for text in (" -,", "of -", "late", "restart", "failed", "Stopping") if text in output]
     unknown = "Evaluation loss of the saved model: unknown, because no learner evaluated it (2.0000 at step 86,400)"
     assert lines[-7 if eval_every else -6 :] == [

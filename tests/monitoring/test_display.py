@@ -35,7 +35,7 @@ def test_plain_output_shows_run_and_learner_status():
     assert plain_lines(STATUS) == [
         "training · step 1,200 of 3,000 · 0:05:12 left · 7 merges, the last from learners 0, 2",
         "  network: 1.5 MB received (12.3 kB/s), 2.0 GB sent (0 bytes/s)",
-        "  global model: set --eval-every to evaluate it",
+        "  evaluation: none yet, from the script or from --eval-every",
         "  learner 0: training, step 1,200, loss 2.5000, 1,234 tokens/s, 1,500 tokens merged, 500 pending",
         "  learner 2: disconnected, 0 tokens merged, its process ended, lost tokens 4,096",
         "  tokens: 1,500 merged, 4,096 lost",

@@ -33,6 +33,7 @@ def export(
     _check_replaceable(directory, out, force)
 
     from hf_diloco.storage.saved_run import latest_run, run_at_step
+    from hf_diloco.syncer.export.model_card import add_selection
     from hf_diloco.syncer.export.model_directory import export_checkpoint
     from hf_diloco.syncer.export.newest import export_newest
 
@@ -48,6 +49,7 @@ def export(
         outer_step, notices = export_newest(directory, found, out)
     else:
         notice = export_checkpoint(found, out)
+        add_selection(out, directory.load_status(), checkpoint)
         outer_step, notices = found.facts.outer_step, [notice] if notice else []
     for notice in notices:
         typer.echo(f"Warning: {notice}", err=True)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from hf_diloco.core.quality_warnings import MIN_MERGES_PER_FRAGMENT
 from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, Forecast, efficiency_range
+from hf_diloco.storage.evaluated import MAX_CANDIDATES
 
 LONG_SYNC_EVERY = 200  # about the longest interval that is predicted for a job of benchmarks/quality/speedup.py
 _DAY_SECONDS = 24 * 3600
@@ -115,6 +116,7 @@ def _host_rows(forecast: Forecast, syncer: str) -> Iterator[Row]:
     for name, disk in zip((f"disk of {syncer}", "  coordinator"), disks, strict=False):
         finished, resumed = (size(disk(site.step_seconds, early, finishes=value)) for value in (True, False))
         yield name, f"{finished}, or up to {resumed} if stopped and resumed"
+    yield "  best model", f"up to {size((1 + MAX_CANDIDATES) * needs.checkpoint)} more, if the script selects one"
     others = f", and {size(needs.required_disk(1))} on each other shard" if is_sharded else ""
     yield "  free space to start", size(needs.required_disk(0)) + others
     journal, checkpoints = needs.disk_bytes_per_second(site.step_seconds)

@@ -188,6 +188,8 @@ def _serve(
     on_loaded()
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
+        for line in selection_lines(directory.load_status(), directory.model):
+            display.message(line)
         display.message("To train it further, pass --extend. Unless it ended early, also raise its length.")
         display.message(_NEW_RUN)
         if warning := service.mirror.finish(is_finished=True):  # in case the last upload failed

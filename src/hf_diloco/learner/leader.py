@@ -322,6 +322,12 @@ class Leader(Rank):
         """The versions of the global fragments that this learner has applied."""
         return tuple(fragment.version for fragment in self._state.fragments)
 
+    @property
+    def global_weights(self) -> ms.WeightsId:
+        """Identifies the global model that this learner holds."""
+        steps = [version.outer_step if version else 0 for version in self.versions]
+        return ms.WeightsId.of_fragments(steps, [fragment.digest for fragment in self._state.fragments])
+
     def update_files(self, files: Mapping[str, bytes]) -> None:
         """Upload updated config or tokenizer files. They are sent again after training in case the syncer restarted."""
         self._departure.files.update(files)
@@ -338,6 +344,7 @@ class Leader(Rank):
     def evaluates(self) -> bool:
         if evaluates := super().evaluates():
             self._exchange.send(ms.Alive(begins_evaluation=True))
+            self.reports.send(ms.EvaluationBegins(weights=self.global_weights))
         return evaluates
 
     def is_best(self, score: float) -> bool:
@@ -347,7 +354,9 @@ class Leader(Rank):
 
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Report evaluation results for the global model. The values are None if there is no evaluation set."""
-        self._exchange.send(ms.Evaluated(outer_step=self.global_step, loss=loss, score=score))
+        self._exchange.send(
+            ms.Evaluated(outer_step=self.global_step, loss=loss, score=score, weights=self.global_weights)
+        )
 
     def report_examples(self, report: ms.TrainedExamples) -> bool:
         """Queue a report for the syncer. Return False without doing so if the connection is down."""
@@ -594,7 +603,9 @@ class Leader(Rank):
             loss, score = evaluate() or (None, None)
             digests = tuple(fragment.digest for fragment in state.fragments)
             step = min(self.global_step, self.total_steps)
-            exchange.send(ms.Evaluated(outer_step=step, loss=loss, score=score, digests=digests))
+            exchange.send(
+                ms.Evaluated(outer_step=step, loss=loss, score=score, digests=digests, weights=self.global_weights)
+            )
 
     def _waits_for_last_model(self) -> Control:
         state = self._state

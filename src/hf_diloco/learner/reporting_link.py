@@ -30,11 +30,13 @@ class ReportingLink:
     Attributes:
         expects_last_evaluation: Whether the script will evaluate the final model.
         expects_amendment: Whether :meth:`amend` will be called once the learner has finished.
+        best_model: The best model of the run, as last announced by the syncer.
     """
 
     def __init__(self, link: LearnerLink) -> None:
         self.expects_last_evaluation = False
         self.expects_amendment = False
+        self.best_model: ms.BestModel | None = None
         self._link = link
         self._report: ms.ScriptEvaluated | None = None
         self._has_final_model = False  # The syncer has released the learner on the current connection.
@@ -101,6 +103,8 @@ class ReportingLink:
         match event:
             case Received(message=ms.Welcome()) if self._report is not None:
                 self._link.send(self._report)
+            case Received(message=ms.BestModel() as best_model):
+                self.best_model = best_model
             case Received(message=ms.Released()):
                 self._has_final_model = True
             case LinkDown():

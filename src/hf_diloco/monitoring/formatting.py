@@ -248,12 +248,14 @@ def evaluation_line(status: Status) -> str:
         if status.state != "training":
             return ""
         if not (every := status.eval_every):
-            return "global model: set --eval-every to evaluate it"
+            return "evaluation: none yet, from the script or from --eval-every"
         return f"global model: next evaluation at {_global_step(every * (status.outer_step // every + 1), status)}"
     best_step, best = status.best_evaluation
     scale = (len(_BARS) - 1) / ((max(losses) - min(losses)) or 1)
     curve = "".join(_BARS[round((value - min(losses)) * scale)] for value in losses)
-    return f"global model: loss {losses[-1]:.4f} {curve} best {best:.4f} at {_global_step(best_step, status)}"
+    line = f"global model: loss {losses[-1]:.4f} {curve} best {best:.4f} at {_global_step(best_step, status)}"
+    has_own_metric = any(one.metric != "loss" for one in status.script_results.best[:1])
+    return line + _best_value(status) if has_own_metric else line
 
 
 def _best_value(status: Status) -> str:

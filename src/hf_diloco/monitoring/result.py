@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import datetime
-import shlex
 from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, shorter
-from hf_diloco.storage.status_file import Status
-from hf_diloco.syncer.status.scores import best_model_lines
+from hf_diloco.storage.status_file import KeptModel, Status
+from hf_diloco.syncer.status.scores import best_model_lines, export_advice
 
 _MAX_LEARNERS = 8
 
@@ -33,17 +32,16 @@ def better_model_lines(status: Status, run_dir: Path) -> list[str]:
     lines = [
         f"The saved model is worse than that of step {count(better.outer_step)}, whose loss was {loss(better.loss)}."
     ]
-    if (step := better.checkpoint_step) is not None:
-        source = shorter(run_dir.resolve())
-        target = shorter(Path(f"{run_dir.resolve()}-step-{step}"))
-        command = shlex.join(["hf-diloco", "export", str(source), str(target), "--checkpoint", str(step)])
-        lines.append(f"The nearest checkpoint is kept. To export it: {command}")
+    # If the script selects a model, its metric decides which one to export.
+    if (step := better.checkpoint_step) is not None and not status.kept_models:
+        kept = better.kept or KeptModel(checkpoint_step=step, is_exact=False, steps_ahead=step - better.outer_step)
+        lines.append(export_advice(kept, shorter(run_dir.resolve())))
     return lines
 
 
 def selection_lines(status: Status, model_dir: Path | None) -> list[str]:
     """Name the model that the script has selected, and tell it apart from the one that the syncer has saved."""
-    lines = best_model_lines(status)
+    lines = best_model_lines(status, shorter(model_dir.parent.resolve()) if model_dir else None)
     if lines and model_dir and status.script_results.best[0].model != "final":
         lines.append(f"{shorter(model_dir)} holds the last model, not the one that the script selected.")
     return lines

@@ -73,6 +73,13 @@ class FileList(NamedTuple):
         """The component of each source."""
         return self.components or tuple(range(len(self.keys)))
 
+    @property
+    def mixture(self) -> str:
+        """Identifies the sources and their weights, whatever their order and their files are."""
+        weights = self.weights or (1.0,) * len(self.keys)
+        sources = sorted(zip(self.component_numbers, weights, strict=False))
+        return " ".join(f"{number}:{weight / sum(weights):.3g}" for number, weight in sources if weight)
+
     def samples_of(self, source: int) -> dict[str, str]:
         """Return the content digests of a few files of one source, by key."""
         prefix = f"{source}:"

@@ -29,6 +29,7 @@ class TrainingSpec(NamedTuple):
     decay_steps: int = 0  # of a final decay that takes a fixed number of global steps
     curve: tuple[float, ...] = ()  # shares of the peak rate, evenly spaced over that decay or after the warm-up
     uses_muon: bool = False  # for at least one parameter group
+    optimizer_label: str = ""  # Unlike `optimizer`, this names the variant, in which learners may differ.
 
 
 class StepSpec(NamedTuple):

@@ -16,7 +16,7 @@ from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.report import charts
 from hf_diloco.report.fault_labels import display_name
 from hf_diloco.report.timeline import Incident, IncidentKind, Timeline
-from hf_diloco.syncer.status.scores import describe_model
+from hf_diloco.syncer.status.scores import describe_model, values_of
 
 
 def page(timeline: Timeline, title: str) -> str:
@@ -78,8 +78,9 @@ def _losses(timeline: Timeline) -> dict[str, str]:
         losses["last evaluation loss"] = f"{timeline.evaluations[-1][1]:.4f}"
         if timeline.is_over:
             losses["evaluation loss of the saved model"] = "unknown"
-    elif (score := timeline.last_script_score) and score.loss is not None:
-        losses[f"held-out loss of {describe_model(score)}"] = f"{score.loss:.4f}"
+    elif score := timeline.last_script_score:
+        for name, value in values_of(score).items():
+            losses[f"held-out {escape(name)} of {describe_model(score)}"] = f"{value:.4f}"
     if better := timeline.better_model:
         losses[f"lowest evaluation loss, at step {better.outer_step:,}"] = f"{better.loss:.4f}"
     return losses

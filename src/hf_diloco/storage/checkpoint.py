@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import math
 import os
 import re
 import shutil
@@ -242,6 +243,20 @@ def delete_checkpoint(path: Path) -> None:
         shutil.rmtree(hidden)
     except OSError as error:
         logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
+
+
+def delete_if_disk_is_full(path: Path, needed_bytes: float = math.inf) -> bool:
+    """Delete a checkpoint if the disk has room for neither ``needed_bytes`` nor another one. Return whether it did."""
+    try:
+        files = [file.stat() for file in path.rglob("*.safetensors")]
+        free_bytes = shutil.disk_usage(path).free
+    except OSError:
+        return False
+    # Deleting a file frees nothing while another checkpoint links to it.
+    is_full = free_bytes < min(needed_bytes, sum(file.st_size for file in files if file.st_nlink == 1))
+    if is_full:
+        delete_checkpoint(path)
+    return is_full
 
 
 def check_plain_name(name: str) -> None:

@@ -18,7 +18,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.protocol.discard_reason import DiscardReason
-from hf_diloco.protocol.messages import DataReport, RoundId, Version
+from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 from hf_diloco.storage.script_results import ScriptScore
@@ -245,6 +245,8 @@ class Evaluation(Event, kw_only=True, tag="evaluation"):
     loss: float
     score: float  # selects the best evaluation; lower is better
     digests: tuple[str, ...] = ()  # see `messages.Evaluated`
+    stage: str = ""  # see `messages.Score`
+    weights: WeightsId | None = None
 
 
 class ScriptEvaluation(Event, kw_only=True, tag="script_evaluation"):
@@ -254,7 +256,7 @@ class ScriptEvaluation(Event, kw_only=True, tag="script_evaluation"):
 
 
 class BestCheckpoint(Event, kw_only=True, tag="best_checkpoint"):
-    """Records the best checkpoint in a script's output directory, or that the directory no longer has one."""
+    """Records the best model of a stage. Before 0.12.0, it was that of an output directory, if it had one."""
 
     host: str
     output_dir: str
@@ -390,6 +392,7 @@ class Extended(Event, kw_only=True, tag="extended"):
 
     total_steps: int | None = None  # an estimate in a run by epochs
     num_epochs: float | None = None
+    has_new_data: bool = False  # The earlier datasets keep their epochs.
 
 
 class Fault(Event, kw_only=True, tag="fault"):

@@ -5,21 +5,19 @@ from __future__ import annotations
 import math
 import shlex
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint, prune_checkpoints, read_meta, step_name
+from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints, read_meta, step_name
 from hf_diloco.storage.files import flush, link_tree, write_whole
 from hf_diloco.storage.fragment_files import fragment_path
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_totals import Evaluation, lowest_loss
 
 NUM_HOURLY = 2  # so that the older one has the full age when the newer one has just been written
-NUM_EVALUATED = 2  # the one with the lowest loss, and the latest
 
 
 class Rollback(NamedTuple):
@@ -62,24 +60,6 @@ def keep_as_hourly(directory: RunDirectory, checkpoint: Path) -> None:
     if not (target := directory.hourly / checkpoint.name).exists():
         link_tree(checkpoint, target)
         prune_checkpoints(directory.hourly, NUM_HOURLY)
-
-
-def evaluated_step(directory: RunDirectory, outer_step: int) -> int | None:
-    """Return the step of the checkpoint that was kept for the evaluation at ``outer_step``, or of the nearest one."""
-    return min(checkpoints_by_step(directory.evaluated), key=lambda step: abs(step - outer_step), default=None)
-
-
-def keep_as_evaluated(directory: RunDirectory, checkpoint: Path, evaluations: Sequence[Evaluation]) -> None:
-    """Keep the checkpoint of a model that is being evaluated, and of the earlier ones that with the lowest loss."""
-    if not has_all_fragments(checkpoint):
-        return
-    lowest = lowest_loss(evaluations)
-    kept = evaluated_step(directory, lowest.outer_step) if lowest else None
-    for step, path in checkpoints_by_step(directory.evaluated).items():
-        if step != kept:
-            delete_checkpoint(path)
-    if not (target := directory.evaluated / checkpoint.name).exists():
-        link_tree(checkpoint, target)
 
 
 def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:

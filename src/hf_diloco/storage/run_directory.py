@@ -69,7 +69,7 @@ class RunDirectory:
         self.joint = self.path / "joint"  # checkpoints kept because of save_every
         self.fallback = self.path / "fallback"  # a sharded run's last checkpoint with all fragments
         self.hourly = self.path / "hourly"  # checkpoints kept because of rollback_window_seconds
-        self.evaluated = self.path / "evaluated"  # checkpoints kept because of eval_every
+        self.evaluated = self.path / "evaluated"  # checkpoints of the best models
         self.before_spike = self.path / "before-spike"
         self.spike = self.path / "spike.json"
         self.clock = self.path / "clock.json"

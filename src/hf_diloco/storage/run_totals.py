@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events
 
 
@@ -17,11 +18,21 @@ class Evaluation(NamedTuple):
     loss: float
     score: float  # selects the best evaluation; lower is better
     digests: tuple[str, ...] = ()  # of the fragments, if the model was saved at the end or at a stop
+    stage: str = ""  # see `messages.Score`
+    weights: WeightsId | None = None
 
 
-def lowest_loss(evaluations: Iterable[Evaluation]) -> Evaluation | None:
-    """Return the evaluation with the lowest finite loss, if there is one."""
-    return min((one for one in evaluations if math.isfinite(one.loss)), key=lambda one: one.loss, default=None)
+def of_stage(evaluations: Sequence[Evaluation], stage: str | None = None) -> list[Evaluation]:
+    """Return the evaluations of a stage, by default of the latest one. Those of an unknown stage are included."""
+    if stage is None and evaluations:
+        stage = evaluations[-1].stage
+    return [one for one in evaluations if one.stage in (stage, "")]
+
+
+def lowest_loss(evaluations: Sequence[Evaluation]) -> Evaluation | None:
+    """Return the evaluation of the latest stage with the lowest finite loss, if there is one."""
+    finite = [one for one in of_stage(evaluations) if math.isfinite(one.loss)]
+    return min(finite, key=lambda one: one.loss, default=None)
 
 
 class Workload(NamedTuple):

@@ -269,12 +269,11 @@ class SavedRun:
             self.run_spec.layout, lambda index: load_tensors(self.fragment_file(index))["published"]
         )
 
-    def with_spec(self, run_spec: RunSpec) -> SavedRun:
+    def with_spec(self, run_spec: RunSpec, *, has_new_data: bool = False) -> SavedRun:
         """Return this checkpoint as part of a run of another length. Its files are not changed."""
         data = copy.deepcopy(self.facts.data)
         data.progress = EpochProgress()
-        for dataset in data.datasets.values():
-            dataset.spec = dataset.spec._replace(num_epochs=run_spec.num_epochs)
+        data.set_epochs(run_spec.num_epochs, has_new_data=has_new_data)
         return SavedRun(self.checkpoint, run_spec, replace(self.facts, data=data))
 
     @property
@@ -469,11 +468,11 @@ class History:
                 case events.RecipeChosen():
                     self.recipe = event.batch
                 case events.Evaluation():
-                    self.evaluations.append(Evaluation(event.outer_step, event.loss, event.score, event.digests))
+                    self.evaluations.append(Evaluation(*(getattr(event, name) for name in Evaluation._fields)))
                 case events.ScriptEvaluation():
                     self.script_results = self.script_results.with_evaluation(event.score)
                 case events.BestCheckpoint():
-                    self.script_results = self.script_results.with_best(event.host, event.output_dir, event.score)
+                    self.script_results = self.script_results.with_best(event.score)
                 case events.Recovered():  # drop merges newer than the recovered versions
                     adopted = [fragment.adopted for fragment in event.fragments]
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]

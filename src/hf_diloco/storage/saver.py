@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import queue
 import shutil
 import threading
@@ -12,6 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints
 from hf_diloco.storage.checkpoint_schedule import (
     PAUSE_PER_WRITE,
@@ -20,18 +22,13 @@ from hf_diloco.storage.checkpoint_schedule import (
     free_bytes_for_long_journal,
     max_journal_bytes,
 )
+from hf_diloco.storage.evaluated import keep_nearest
 from hf_diloco.storage.files import free_bytes
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, prune_journal
-from hf_diloco.storage.rollback import (
-    is_hourly_due,
-    keep_as_evaluated,
-    keep_as_fallback,
-    keep_as_hourly,
-    release_fallback,
-)
+from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, keep_as_hourly, release_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import Facts, keep_for_rollback, save_run
@@ -43,6 +40,8 @@ logger = logging.getLogger(__name__)
 _WARN_EVERY_SECONDS = 30.0
 _RETRY_SECONDS = 10.0
 _FINAL_RETRY_SECONDS = 1.0
+# Learners evaluate at about the same time, so their checkpoints may follow each other until this much pause is owed.
+_MAX_OWED_PAUSE_SECONDS = 300.0
 
 Remote = Callable[[], Mapping[int, RemoteFragment]]  # waits for the checkpoints of the other shards
 
@@ -70,8 +69,9 @@ class Saver:
         self._began_at = 0.0
         # The checkpoints of these steps precede spikes of the loss, and are not deleted.
         self.spike_steps: tuple[int, ...] = ()
+        self.evaluated: tuple[WeightsId, ...] = ()  # The checkpoints nearest to these are not deleted either.
         self._thread: threading.Thread | None = None
-        self.next_evaluated_at = 0.0  # frequent evaluations must not keep the disk busy
+        self.next_evaluated_at = -math.inf  # frequent evaluations must not keep the disk busy
         self._is_evaluated = False  # the last checkpoint that was started
         self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
         self._earliest_due_at = self.due_at
@@ -129,7 +129,7 @@ class Saver:
         self._has_unjournaled_merge = False
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
-            target=self._work, args=(facts, remote, is_hourly, is_evaluated), name="hf-diloco checkpoint", daemon=True
+            target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True
         )
         self._thread.start()
 
@@ -150,7 +150,8 @@ class Saver:
         config, now = self._run_spec.config, time.monotonic()
         write_seconds = now - self._began_at
         if self._is_evaluated:
-            self.next_evaluated_at = now + PAUSE_PER_WRITE * write_seconds
+            paused_until = max(self.next_evaluated_at + write_seconds, now - _MAX_OWED_PAUSE_SECONDS)
+            self.next_evaluated_at = paused_until + PAUSE_PER_WRITE * write_seconds
         self._max_journal_bytes = self._choose_max_journal_bytes()
         self._earliest_due_at = now + checkpoint_pause_seconds(config, write_seconds)
         if isinstance(result, Exception):
@@ -178,13 +179,13 @@ class Saver:
                     warn_at = time.monotonic() + _WARN_EVERY_SECONDS
                 tape.stopping.wait(_FINAL_RETRY_SECONDS)
 
-    def _work(self, facts: Facts, remote: Remote, is_hourly: bool, is_evaluated: bool) -> None:
+    def _work(self, facts: Facts, remote: Remote, is_hourly: bool) -> None:
         try:
-            self._results.put(self._write(facts, remote, is_hourly, is_evaluated))
+            self._results.put(self._write(facts, remote, is_hourly))
         except DiLoCoError as error:
             self._results.put(error)
 
-    def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False, is_evaluated: bool = False) -> Path:
+    def _write(self, facts: Facts, remote: Remote, is_hourly: bool = False) -> Path:
         directory = self._directory.checkpoints
         try:
             already_kept = checkpoints_by_step(self._directory.before_spike)
@@ -195,13 +196,12 @@ class Saver:
                 directory, self._run_spec, self._state, self._initial_model, facts, earlier=self._earlier, remote=remote
             )
             shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
+            keep_nearest(self._directory, self.evaluated)
             # After a rollback, the new checkpoint was linked from the kept one, so that is only released now.
             keep_before_spikes(self._directory, self.spike_steps)
             keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config)
             if is_hourly:
                 keep_as_hourly(self._directory, path)
-            if is_evaluated:
-                keep_as_evaluated(self._directory, path, facts.evaluations)
             release_fallback(self._directory, path)
             prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
             prune_journal(self._directory.journal, directory, self._state.num_owned_parameters)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hf_diloco.protocol.messages import WeightsId
+
 _NUM_RECENT = 30
-_NUM_BEST = 8
+_NUM_STAGES = 8
 _NUM_WARNINGS = 4
 _MAX_WARNING_CHARACTERS = 1000
 
@@ -26,6 +28,10 @@ class ScriptScore(Struct, frozen=True, kw_only=True):
     greater_is_better: bool = False
     checkpoint: str = ""
     loads_best: bool = False
+    stage: str = ""
+    weights: WeightsId | None = None
+    accuracy: float | None = None
+    stops_training: bool = False
 
     @property
     def cost(self) -> float:
@@ -35,10 +41,9 @@ class ScriptScore(Struct, frozen=True, kw_only=True):
 
 
 class ScriptResults(Struct, frozen=True, kw_only=True):
-    """The latest evaluations in the order of their arrival, and the best checkpoints, beginning with the best.
+    """The latest evaluations in the order of their arrival, and the best of each stage, beginning with the latest.
 
-    A checkpoint belongs to an output directory on a host, so it is remembered when its learner gets another id or is
-    replaced by another machine.
+    Releases before 0.12.0 stored the best checkpoint of each output directory instead, beginning with the best.
     """
 
     recent: tuple[ScriptScore, ...] = ()
@@ -59,17 +64,25 @@ class ScriptResults(Struct, frozen=True, kw_only=True):
         text = text[:_MAX_WARNING_CHARACTERS]
         return self if text in self.warnings else replace(self, warnings=(*self.warnings, text)[-_NUM_WARNINGS:])
 
-    def with_best(self, host: str, output_dir: str, best: ScriptScore | None) -> ScriptResults:
-        """Replace the best checkpoint of a directory. With None, the directory no longer has one."""
-        if best in self.best:
+    def best_of(self, stage: str) -> ScriptScore | None:
+        """Return the best evaluation of a stage, if there is one."""
+        return next((one for one in self.best if one.stage == stage), None)
+
+    def with_best(self, score: ScriptScore | None) -> ScriptResults:
+        """Make the stage of an evaluation the latest, and the evaluation its best unless an earlier one is as good."""
+        if score is None or score.value is None:
             return self
-        kept = [one for one in self.best if (one.host, one.output_dir) != (host, output_dir)]
-        if best is not None:
-            # A disk can return under another host name, as in a new container.
-            kept = [one for one in kept if (one.checkpoint, one.value) != (best.checkpoint, best.value)]
-            # If the user has changed the metric, earlier values cannot be compared with the new ones.
-            kept = sorted([*kept, best], key=lambda one: (one.metric != best.metric, one.cost, one.global_step))
-        return replace(self, best=tuple(kept[:_NUM_BEST]))
+        best = self.best_of(score.stage) or score
+        if score.cost < best.cost:
+            best = score
+        elif _is_same(score, best) and score.weights == best.weights and score.checkpoint:
+            best = replace(score, model=best.model)  # A learner has saved or inherited the same model.
+        others = [one for one in self.best if one.stage != score.stage]
+        if any(_is_same(score, one) for one in others if not one.stage):  # Those of an earlier release have this stage.
+            earlier = self.best_of("") or best
+            best = min(best, replace(earlier, stage=score.stage), key=lambda one: one.cost)
+            others = [one for one in others if one.stage]
+        return replace(self, best=(best, *others)[:_NUM_STAGES])
 
     def until(self, global_step: int) -> ScriptResults:
         """Forget the models that a rollback to ``global_step`` undoes."""
@@ -84,5 +97,9 @@ class ScriptResults(Struct, frozen=True, kw_only=True):
         return replace(self, recent=tuple(map(_not_final, self.recent)), best=tuple(map(_not_final, self.best)))
 
 
+def _is_same(first: ScriptScore, second: ScriptScore) -> bool:
+    return (first.global_step, first.metric, first.value) == (second.global_step, second.metric, second.value)
+
+
 def _not_final(score: ScriptScore) -> ScriptScore:
-    return replace(score, model="global") if score.model == "final" else score
+    return replace(score, model="global" if score.model == "final" else score.model, stops_training=False)

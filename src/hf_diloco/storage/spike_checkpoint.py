@@ -7,14 +7,13 @@ deletes any. No disk space is reserved for them, so they are the first to go whe
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import msgspec
 
 from hf_diloco.protocol.syncer.loss_spikes import Spike
-from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint
+from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint, delete_if_disk_is_full
 from hf_diloco.storage.files import link_tree, write_whole
 from hf_diloco.storage.rollback import all_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
@@ -74,14 +73,7 @@ def give_way_on_full_disk(directory: RunDirectory) -> str | None:
     """Delete a kept checkpoint if the disk has no room for another of its size, and return a warning if so."""
     # The older checkpoint undoes both spikes, so it goes last.
     for step, path in sorted(checkpoints_by_step(directory.before_spike).items(), reverse=True):
-        try:
-            files = [file.stat() for file in path.rglob("*.safetensors")]
-            free_bytes = shutil.disk_usage(directory.path).free
-        except OSError:
-            continue
-        # Deleting a file frees nothing while another checkpoint links to it.
-        if free_bytes < sum(file.st_size for file in files if file.st_nlink == 1):
-            delete_checkpoint(path)
+        if delete_if_disk_is_full(path):
             return (
                 f"The disk of {directory.path} is almost full, so the checkpoint of step {step:,}, from before the "
                 "loss spiked, was deleted. Free disk space."

@@ -43,12 +43,21 @@ class Tokens(NamedTuple):
     undone: float = 0.0  # merged, and then discarded by a rollback
 
 
+class KeptModel(Struct, kw_only=True):
+    """The syncer's checkpoint of an evaluated model."""
+
+    checkpoint_step: int
+    is_exact: bool  # It has the weights that were evaluated.
+    steps_ahead: float  # This is the mean over the fragments. It is negative if the checkpoint is older.
+
+
 class BetterModel(Struct, kw_only=True):
     """An earlier global model whose evaluation loss was clearly lower than that of the saved one."""
 
     outer_step: int
     loss: float
     checkpoint_step: int | None = None  # of the checkpoint that was kept for it
+    kept: KeptModel | None = None
 
 
 class LastingSpike(Struct, kw_only=True):
@@ -95,6 +104,7 @@ class LearnerStatus(Struct, kw_only=True):
     tokens_overwritten: Annotated[int, _help("Lost tokens whose progress a merged fragment overwrote.")] = 0
     tokens_lost_by_reason: dict[str, int] = field(default_factory=dict)  # by the value of a `DiscardReason`
     restarts: Annotated[int, _help("Restarts of the learner.")] = 0
+    was_preempted: bool = False  # It left after a signal, while the run went on.
     updates_late: Annotated[int, _help("Updates that missed their merge and were sent again.")] = 0
     updates_refused: Annotated[int, _help("Updates rejected as invalid or faulty.")] = 0
     resets: Annotated[int, _help("Resets to the global parameters because of a fault.")] = 0
@@ -177,6 +187,7 @@ class Status(Struct, kw_only=True):
     saved_model_loss: Annotated[float | None, _help("Evaluation loss of the model saved at the end or a stop.")] = None
     better_model: BetterModel | None = None
     script_results: ScriptResults = field(default_factory=ScriptResults)
+    kept_models: dict[str, KeptModel] = field(default_factory=dict)  # for `script_results.best`, by stage
     setting_warnings: list[str] = field(default_factory=list)  # The run has overridden these settings of scripts.
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
     mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None

@@ -36,11 +36,13 @@ from hf_diloco.storage.journal import Journal
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.run_totals import lowest_loss
 from hf_diloco.storage.saved_run import Facts, SavedRun, read_history
 from hf_diloco.storage.saver import Saver
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
+from hf_diloco.syncer.history.best_models import BestModels
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
 from hf_diloco.syncer.history.recipe_position import stored_recipe
@@ -108,6 +110,7 @@ class RunCoordinator:
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self.overlap = OverlapCheck(links, tape, self.data.coverage)
         self.health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
+        self.best_models = BestModels(run_directory)
         self.evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
@@ -125,14 +128,21 @@ class RunCoordinator:
         earlier = saved.checkpoint.path if saved is not None else None
         saver = Saver(run_directory, run_spec, self.state, self.initial_model, journal, earlier)
         self.checkpointer = Checkpointer(
-            saver, self._shards, self.state, tape, self._facts, mirror, spikes=self.health.spikes
+            saver,
+            self._shards,
+            self.state,
+            tape,
+            self._facts,
+            mirror,
+            spikes=self.health.spikes,
+            best_models=self.best_models,
         )
         recovered = None
         if saved is not None:
             recovered = self._resume(saved, resumption, run_directory)
             saver.due_at = time.monotonic()
         self.health.spikes.begin(self.ancestry, incarnation, saved.facts if saved else None)
-        tape.on_full_disk = self.health.spikes.make_room
+        tape.on_full_disk = self.checkpointer.make_room
         self.rounds = Rounds(
             run_spec.config,
             incarnation=incarnation,
@@ -147,7 +157,10 @@ class RunCoordinator:
         self.possible_end = self.rounds.possible_end
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self.amendments = Amendments(self.initial_model.auxiliary, self.rounds.members, self.ledger, links)
-        self.script_evaluations = ScriptEvaluations(resumption.history.script_results, self.rounds.members, tape)
+        self.script_evaluations = ScriptEvaluations(
+            resumption.history.script_results, self.rounds.members, tape, links, self.best_models
+        )
+        self.best_models.keep_lowest(lowest_loss(self.ledger.evaluations))
         self.shared_progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
@@ -283,6 +296,7 @@ class RunCoordinator:
         account = self.ledger.account(learner_id)
         if self.rounds.phase in MERGING:
             account.record_end(self.rounds.members[learner_id].standing, goodbye)
+            account.was_preempted |= goodbye.preempted and self.rounds.members.suspended_until is None
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
@@ -303,6 +317,7 @@ class RunCoordinator:
         self._shards.close_session(learner_id)
         self._count_work()
         self._handle(learner_id, goodbye)
+        self.script_evaluations.announce_best()
         waits_for = self.rounds.waits_for(time.monotonic())
         if waits_for and self.rounds.started:
             logger.warning(
@@ -358,10 +373,14 @@ class RunCoordinator:
             case ms.Staying():
                 self._auxiliary.leave(learner_id, is_final=True)
                 self.evaluations.final.confirm(learner_id)
-            case ms.ScriptEvaluated() | ms.ScriptWarning():
+            case ms.ScriptEvaluated():
+                self.ledger.account(learner_id).stage = message.stage
+            case ms.EvaluationBegins() | ms.ScriptWarning():
                 pass  # observed above
             case ms.Evaluated():
                 self.evaluations.record(learner_id, message, self.outer_step)
+                self.best_models.keep_lowest(lowest_loss(self.ledger.evaluations))
+                self.best_models.end_evaluation(learner_id)
             case ms.Update():
                 if message.fragment_index not in self.state.remote:  # else it was routed before the run was resharded
                     self._on_update(self._updates.owner.receive(learner_id, message, payload))
@@ -427,7 +446,7 @@ class RunCoordinator:
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
-            dataset = self.data.dataset_of(arrived.learner_id)
+            dataset = self.data.mixture_of(arrived.learner_id)
             update, verdict = self._updates.classify(arrived, self.rounds.verdict, dataset)
             self._auxiliary.record_update(arrived, is_rejected=verdict is not None)
             if verdict is not None:
@@ -531,7 +550,7 @@ class RunCoordinator:
             self.checkpointer.record_merge(merge)
             if merge.participants:
                 self.health.record_merge(
-                    merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited, self.data.dataset_of
+                    merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited, self.data.mixture_of
                 )
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
 
@@ -616,8 +635,10 @@ class RunCoordinator:
         if has_completed and not self.rounds.has_values:
             self._shards.begin(self.run_spec, self.state)
             self._perform(self.rounds.saved(now))
+        if has_completed:
+            self.script_evaluations.announce_best()
         if self._may_checkpoint():
-            self.checkpointer.begin_if_due(now, self.evaluations.requested_step)
+            self.checkpointer.begin_if_due(now)
 
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead
@@ -679,6 +700,7 @@ class RunCoordinator:
         self.overlap.measure()
         self._auxiliary.finish()
         self.checkpointer.write_complete(remote)
+        self.script_evaluations.announce_best()
         warn_if_unrepaired(self.rounds, self._directory, self._tape)  # after old checkpoints are deleted
         self.saved = True
 

@@ -35,7 +35,7 @@ from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_card import add_evaluation, script_facts
 from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
-from hf_diloco.syncer.history.extension import is_longer, longer_spec
+from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error, rejection_reason
 from hf_diloco.syncer.phase import Phase
@@ -64,7 +64,7 @@ class Syncer:
         links: The connections to learners and shards. :meth:`run` opens and closes them.
         run_directory: The directory for the event tape, checkpoints and model. If it contains a run, it is resumed.
         go_back_to: The step of a checkpoint to roll back to. Ignored if it repeats the run's last rollback.
-        may_extend: Whether a finished run continues if it ended early, or a learner requests more steps or epochs.
+        may_extend: Whether a finished run continues if it ended early, or a learner has more to train.
         skip_data: Whether the rollback skips the examples of the steps that it undoes.
         epochs: The number of epochs that the run trains. By default, the first learner decides.
 
@@ -480,11 +480,12 @@ class Syncer:
         assert saved is not None
         hello = replace(hello, data=resolve_declaration(saved.facts.data, learner_id, hello).spec)
         final = stored_status(saved, self._resumption.history, time.monotonic())
-        if run_spec := longer_spec(saved, hello, self.config, final):
+        with_new_data = spec_for_new_data(saved, hello, final)
+        if run_spec := with_new_data or longer_spec(saved, hello, self.config, final):
             if reason := rejection_reason(run_spec, hello):
                 self._reject(learner_id, reason, is_final=True)
                 return
-            self._resumption.extend(run_spec, self._tape)
+            self._resumption.extend(run_spec, self._tape, has_new_data=with_new_data is not None)
             logger.info("[syncer] Extended the run to %s.", run_spec.length)
         else:
             self._tape.warn(

@@ -18,6 +18,8 @@ def test_events_before_a_checkpoint_are_flushed_first(tmp_path, monkeypatch):
     tape, saver = Tape(tmp_path / "tape.jsonl"), MagicMock()
     saver.begin.side_effect = lambda *args, **options: flushed_before_save.extend(flushed)
     tape.record(events.Layout(num_fragments=3))
-    Checkpointer(saver, MagicMock(), MagicMock(), tape, MagicMock(), spikes=MagicMock()).begin()
+    Checkpointer(
+        saver, MagicMock(), MagicMock(), tape, MagicMock(), spikes=MagicMock(), best_models=MagicMock()
+    ).begin()
     tape.close()
     assert flushed_before_save == [tape.size_bytes]

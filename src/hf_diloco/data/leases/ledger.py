@@ -73,6 +73,9 @@ class DataLedger:
         if spec.dataset not in self._datasets:
             self.adopt(_new_dataset(spec))
         data = self._datasets[spec.dataset]
+        if data.is_closed:
+            data = replace(data, spec=data.spec._replace(num_epochs=spec.num_epochs), is_closed=False)
+            self.adopt(data)
         reader = self._readers.get(learner_id)
         data.learner_ids = sorted({*data.learner_ids, learner_id})
         if reader is None or reader.incarnation != incarnation:
@@ -84,6 +87,9 @@ class DataLedger:
             self._rejected_until.pop(learner_id, None)
             merged_until = [0] * self._config.num_fragments
             self._readers[learner_id] = Reader(incarnation, spec.dataset, spec.step_size, merged_until)
+        if spec.shards is not None:
+            self._readers[learner_id].mixture = spec.shards.mixture
+            data.first_mixture = data.first_mixture or spec.shards.mixture
         if reader and reader.dataset != spec.dataset:
             previous = self._datasets[reader.dataset]
             if not previous.trained:  # for example, the script failed on its first batch and the data was fixed
@@ -285,7 +291,7 @@ class DataLedger:
     def _waits(self, members: Members) -> Iterator[Wait]:
         """Name the learners that keep a dataset from being complete."""
         for name, data in self._datasets.items():
-            if not data.unread((0, data.spec.limit)):
+            if data.is_closed or not data.unread((0, data.spec.limit)):
                 continue
             readers = self._active(name)
             if _have_finished(readers, members):
@@ -337,7 +343,7 @@ class DataLedger:
         for data in self._datasets.values():
             connections = {members[who].connection for who in data.learner_ids if who in members}
             is_unattended = Connection.ABSENT in connections and connections.isdisjoint(LINKED)
-            if is_unattended and data.spec.num_epochs and data.unread((0, data.spec.limit)):
+            if is_unattended and not data.is_closed and data.spec.num_epochs and data.unread((0, data.spec.limit)):
                 yield data
 
     def skip_until(self, later: DataState) -> None:
@@ -508,7 +514,7 @@ class DataLedger:
         """Return whether the requested epochs are complete, or no remaining learner can train on the rest."""
         if data.spec.num_epochs is None:
             return False
-        if not data.unread((0, data.spec.limit)):
+        if data.is_closed or not data.unread((0, data.spec.limit)):
             return True
         readers = self._active(data.spec.dataset)
         if not _have_finished(readers, members):

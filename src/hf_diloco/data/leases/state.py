@@ -38,6 +38,7 @@ class Reader:
     has_retried: bool = False  # it was given `failed_twice` once more, and none of its steps has been merged since
     block_size: int = 0  # see DataSpec.block_size
     step_fill: float = 1.0  # see DataRequest.step_fill
+    mixture: str = ""  # see FileList.mixture
 
     @property
     def mean_step_size(self) -> float:
@@ -68,6 +69,8 @@ class DatasetState:
     quarantine: Quarantine = field(default_factory=Quarantine)
     checks: dict[int, int] = field(default_factory=dict)  # the latest of StepData.checks
     is_consistent: bool = True  # no check has differed
+    first_mixture: str = ""
+    is_closed: bool = False  # The run was extended with other data, and no reader of this has joined since.
 
     @property
     def num_trained(self) -> int:
@@ -135,3 +138,10 @@ class DataState:
     datasets: dict[str, DatasetState] = field(default_factory=dict)
     readers: dict[int, Reader] = field(default_factory=dict)
     progress: EpochProgress = field(default_factory=EpochProgress)
+
+    def set_epochs(self, num_epochs: float | None, *, has_new_data: bool = False) -> None:
+        """Give the datasets of the current stage a new length. If the run continues on new data, close them instead."""
+        for data in self.datasets.values():
+            data.is_closed |= has_new_data
+            if not data.is_closed:
+                data.spec = data.spec._replace(num_epochs=num_epochs)

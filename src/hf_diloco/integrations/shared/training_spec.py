@@ -24,6 +24,7 @@ def describe_training(
     if not groups:
         return None
     unwrapped = getattr(optimizer, "optimizer", optimizer)  # ZeRO wraps it
+    name = type(unwrapped).__name__
     defaults = getattr(unwrapped, "defaults", {})
     scheduler, steps_per_update = unwrap(scheduler)
     scheduled_rates = _peak_rates(scheduler, groups) if num_steps(scheduler) is not None else ()
@@ -31,7 +32,9 @@ def describe_training(
     last_step = total_steps or 0
     first_step = last_step - decay_steps if decay_steps else warmup_steps
     return TrainingSpec(
-        optimizer=_optimizer_name(unwrapped, defaults),
+        # Machines may use fused, offloaded or 8-bit implementations.
+        optimizer=_with_betas("Adam" if "Adam" in name else name, defaults),
+        optimizer_label=_with_betas(name, defaults),
         peak_rates=scheduled_rates or _distinct([defaults.get("lr")]),
         weight_decays=_distinct(group.get("weight_decay") for group in groups),
         scheduler=_scheduler_name(scheduler) if scheduled_rates else "",
@@ -52,10 +55,7 @@ def _curve(scheduler: Any, first: float, last: int) -> tuple[float, ...]:
     return tuple(float(scheduler.lr_lambdas[0](step)) for step in steps)
 
 
-def _optimizer_name(optimizer: Any, defaults: dict[str, Any]) -> str:
-    name = type(optimizer).__name__
-    if "Adam" in name:  # machines may use fused, offloaded or 8-bit implementations
-        name = "Adam"
+def _with_betas(name: str, defaults: dict[str, Any]) -> str:
     betas = ", ".join(f"{float(beta):g}" for beta in defaults.get("betas") or () if beta is not None)
     return f"{name} with betas ({betas})" if betas else name
 

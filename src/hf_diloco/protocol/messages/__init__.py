@@ -31,7 +31,7 @@ Message = (
     | SendValues | OfferBase | SupplyFragment | SupplyFile | Supplied
     | SupplyAuxiliary | NeedAuxiliary | AuxiliaryChanged | AuxiliaryUpdate | AuxiliaryReceived | Amended
     | Progress | Alive | WholeSteps | SetSchedule | ScheduleApplied | Evaluate | Evaluated | TrainUntil
-    | ScriptEvaluated | ScriptWarning | Waiting | Notice
+    | EvaluationBegins | ScriptEvaluated | BestModel | ScriptWarning | Waiting | Notice
     | Ask | Update | UpdateRefused | WasReset | RoundClosed | Publication | Applied | NeedFull
     | DataReport | DataRequest | DataLease | TrainedExamples
     | MayEnd | AllMerged | Leaving | Goodbye | Stop | Suspend | Stay | Staying | Released

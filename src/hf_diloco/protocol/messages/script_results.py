@@ -2,11 +2,30 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 # These are a learner's own parameters, the global model during the run, and the global model that the run has saved.
 EvaluatedModel = Literal["local", "global", "final"]
+
+
+class WeightsId(NamedTuple):
+    """Identifies a model's weights, so that the syncer can find the checkpoint that is nearest to evaluated ones.
+
+    Attributes:
+        step: The mean of the steps at which the fragments were merged, or the global step of a local model.
+        digest: A hash of all fragments. It is empty for a local model.
+    """
+
+    step: float
+    digest: str = ""
+
+    @classmethod
+    def of_fragments(cls, steps: Sequence[int], digests: Sequence[str]) -> WeightsId:
+        """Identify a global model by the step and the digest of each fragment."""
+        return cls(sum(steps) / len(steps), hashlib.blake2b("".join(digests).encode(), digest_size=8).hexdigest())
 
 
 class Score(NamedTuple):
@@ -21,6 +40,10 @@ class Score(NamedTuple):
         value: The value of that metric.
         greater_is_better: Whether the script maximizes that metric.
         checkpoint: The path of the model on the learner's machine, if the script keeps the model as its best one.
+        stage: Identifies the metric and the evaluation set. Only scores of the same stage can be compared.
+        weights: The weights that were evaluated. Releases before 0.12.0 recorded neither these nor the stage.
+        accuracy: The script's metric of that name, if it has one.
+        stops_training: Whether a callback has ended the training in response, as in early stopping.
     """
 
     global_step: int
@@ -31,6 +54,17 @@ class Score(NamedTuple):
     value: float | None = None
     greater_is_better: bool = False
     checkpoint: str = ""
+    stage: str = ""
+    weights: WeightsId | None = None
+    accuracy: float | None = None
+    stops_training: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class EvaluationBegins:
+    """Asks the syncer to keep the weights that a learner evaluates until their score arrives."""
+
+    weights: WeightsId
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +75,16 @@ class ScriptEvaluated:
     best: Score | None = None
     output_dir: str = ""
     loads_best: bool = False  # The script replaces its model with the best checkpoint when its training ends.
+    stage: str = ""  # This also applies to the evaluations that the syncer requests.
+
+
+@dataclass(frozen=True, kw_only=True)
+class BestModel:
+    """Tells a learner about the best model of its stage."""
+
+    cost: float  # This is the script's metric, with the sign that makes lower values better.
+    checkpoint: str  # A learner that has not failed holds the model at this path. It is empty otherwise.
+    description: str  # This includes the command that exports the model.
 
 
 @dataclass(frozen=True, kw_only=True)

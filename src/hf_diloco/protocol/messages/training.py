@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages.measuring import Stamped
+from hf_diloco.protocol.messages.script_results import WeightsId
 from hf_diloco.protocol.schedule import Schedule
 
 
@@ -79,6 +80,7 @@ class Evaluated:
     loss: float | None  # This is `None` if the learner has no evaluation dataset.
     score: float | None  # The model with the lowest score is the best.
     digests: tuple[str, ...] = ()  # A final evaluation names the digests of the fragments that it evaluated.
+    weights: WeightsId | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,6 +17,7 @@ from hf_diloco.config import split_address
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.port.route import join_address
 from hf_diloco.storage import tape_parts
+from hf_diloco.storage.checkpoint import checkpoint_paths
 from hf_diloco.storage.files import link_or_copy, link_tree
 from hf_diloco.storage.mirror.final_model import inherit_model, upload_model
 from hf_diloco.storage.mirror.ownership import MirrorTakenError, Owner, own_position, register_owner
@@ -144,6 +145,8 @@ class Uploader:
         directory, staging = self._directory, self._staging
         shutil.rmtree(staging, ignore_errors=True)
         link_tree(checkpoint, staging / directory.checkpoints.name / checkpoint.name)
+        for evaluated in checkpoint_paths(directory.evaluated):
+            link_tree(evaluated, staging / directory.evaluated.name / evaluated.name)
         self._stage_spikes(RunDirectory(staging, create=False))
         directory.read_or_make_run_id()
         patterns = (*_SMALL_FILES, *([directory.status.name] if is_finished else []))

@@ -112,7 +112,7 @@ class Distribution:
     def num_epochs_of(self, spec: DataSpec | None) -> float | None:
         """Return the number of epochs that the run trains on a learner's dataset, if it knows the dataset."""
         known = None if spec is None else self._ledger.state.datasets.get(self._as_stored(spec).dataset)
-        return None if known is None else known.spec.num_epochs
+        return None if known is None or known.is_closed else known.spec.num_epochs
 
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool = False) -> DataPlan | None:
         """Register a learner and return its data plan, or ``None`` if it does not use data distribution.
@@ -220,6 +220,14 @@ class Distribution:
         reader = self._ledger.state.readers.get(learner_id)
         return reader.dataset if reader else ""
 
+    def mixture_of(self, learner_id: int) -> str:
+        """Like :meth:`dataset_of`, but return another name for other sources or weights, which have another loss."""
+        reader = self.state.readers.get(learner_id)
+        # The first mixture has the plain name, under which releases before 0.12.0 stored its losses.
+        if reader is None or reader.mixture in ("", self.state.datasets[reader.dataset].first_mixture):
+            return self.dataset_of(learner_id)
+        return f"{reader.dataset} {reader.mixture}"
+
     def num_records(self, learner_id: int) -> int:
         """Return the number of data records that a learner's latest process has reported."""
         reader = self._ledger.state.readers.get(learner_id)
@@ -253,7 +261,8 @@ class Distribution:
     def end_after(self, num_epochs: int) -> None:
         """Record that the scripts had only this many epochs, so that later ones do not count as unread."""
         for data in list(self._ledger.state.datasets.values()):
-            self._ledger.adopt(replace(data, spec=data.spec._replace(num_epochs=num_epochs)))
+            if not data.is_closed:
+                self._ledger.adopt(replace(data, spec=data.spec._replace(num_epochs=num_epochs)))
         logger.info("[syncer] The scripts have ended after epoch %d, so the run is complete.", num_epochs)
 
     def warn_if_unread(self) -> None:
@@ -277,7 +286,8 @@ class Distribution:
     def _warn_of_own_dataset(self, learner_id: int, spec: DataSpec, hello: ms.Hello) -> None:
         """Tell both terminals that a learner's dataset is new to a run whose other learners already have one."""
         state = self._ledger.state
-        other_id = min(state.readers.keys() - {learner_id}, default=None)
+        current = {who for who, reader in state.readers.items() if not state.datasets[reader.dataset].is_closed}
+        other_id = min(current - {learner_id}, default=None)
         if other_id is None:
             return
         other = state.datasets[state.readers[other_id].dataset]
@@ -393,7 +403,7 @@ class Distribution:
         """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""
         state = self._ledger.state
         before = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
-        if before is None or not before.trained:
+        if before is None or before.is_closed or not before.trained:
             return None
         return (
             f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)}): "
@@ -418,8 +428,7 @@ def replay_data(
             case events.Round():  # lost or rolled back, which also voids this syncer's later data events
                 is_void = True
             case events.Extended():  # only seen when the whole tape is read again
-                for dataset in ledger.state.datasets.values():
-                    dataset.spec = dataset.spec._replace(num_epochs=event.num_epochs)
+                ledger.state.set_epochs(event.num_epochs, has_new_data=event.has_new_data)
             case events.DataJoin():
                 if event.bookmark and event.spec.dataset not in ledger.state.datasets:
                     _start_from(ledger, event.bookmark, event.spec)

@@ -16,8 +16,9 @@ from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import FormatCounts, Workload
 from hf_diloco.storage.script_results import ScriptResults
+from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.accounting import Account
-from hf_diloco.syncer.status.scores import describe_score
+from hf_diloco.syncer.status.scores import describe_kept, describe_score
 
 _EVALUATION_HEADING = "\n## Evaluation\n"
 _MERGE_RULES = {"rda": "radial-directional average", "rms": "average in which each row keeps its typical length (rms)"}
@@ -76,7 +77,7 @@ def script_facts(run_spec: RunSpec) -> dict[str, str]:
     training, recipe = run_spec.hello.training, run_spec.recipe
     if training is not None and training.peak_rates:
         rate = training.peak_rates[0] * run_spec.config.lr_scale
-        facts["inner optimizer"] = f"{training.optimizer}, peak learning rate {rate:g}"
+        facts["inner optimizer"] = f"{training.optimizer_label or training.optimizer}, peak learning rate {rate:g}"
     if recipe is not None and recipe.is_known:
         facts["batch size of the recipe"] = f"{recipe.size:,}"
     elif run_spec.hello.step.num_examples:
@@ -94,6 +95,23 @@ def add_evaluation(model_dir: Path, results: ScriptResults, saved_loss: float | 
         lines.append(f"- {label}: {html.escape(describe_score(results.latest))}\n")
     if results.best and results.best[0].model != "final":
         lines.append(f"- best checkpoint, which is not stored here: {html.escape(describe_score(results.best[0]))}\n")
+    _write_evaluation(model_dir, lines)
+
+
+def add_selection(model_dir: Path, status: Status, checkpoint_step: int) -> None:
+    """Replace the evaluation in the card of a checkpoint that was kept as a best model, before its score was known."""
+    lines = []
+    for score in status.script_results.best:
+        kept = status.kept_models.get(score.stage)
+        if kept is not None and kept.checkpoint_step == checkpoint_step:
+            lines += [
+                f"- best evaluation: {html.escape(describe_score(score))}\n",
+                f"- stored here: {describe_kept(kept)}\n",
+            ]
+    _write_evaluation(model_dir, lines)
+
+
+def _write_evaluation(model_dir: Path, lines: Sequence[str]) -> None:
     if not lines:
         return
     card = model_dir / "README.md"

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from torch import Tensor
 
+from hf_diloco.algorithm.codec import encoded_size
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import events
@@ -21,6 +22,7 @@ from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.saved_run import Facts
 from hf_diloco.storage.saver import Saver
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.best_models import BestModels
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
 from hf_diloco.syncer.shards.remote import RemoteShards
 
@@ -41,8 +43,10 @@ class Checkpointer:
         mirror: Mirror | None = None,
         *,
         spikes: SpikeWatch,
+        best_models: BestModels,
     ) -> None:
         self._spikes = spikes
+        self._best_models = best_models
         self._saver = saver
         self._shards = shards
         self._state = state
@@ -51,7 +55,6 @@ class Checkpointer:
         self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
         self._mirror = mirror
         self._is_for_mirror = False  # the checkpoint in progress
-        self._evaluated_step: int | None = None  # of the last evaluation that got a checkpoint
 
     @property
     def _is_busy(self) -> bool:
@@ -78,17 +81,27 @@ class Checkpointer:
         )
         self._saver.begin(facts, remote.result, is_hourly=is_hourly, is_evaluated=is_evaluated)
 
-    def begin_if_due(self, now: float, evaluated_step: int | None = None) -> None:
+    def begin_if_due(self, now: float) -> None:
         """Start a background checkpoint if one is due, or an evaluation has begun, and none is in progress."""
+        self._saver.evaluated = self._best_models.wanted
         if self._is_busy:
             return
         self._poll_spikes(now)
         is_for_mirror = self._mirror is not None and self._shards.all_serving and self._mirror.reserve(now)
-        is_evaluated = evaluated_step not in (None, self._evaluated_step) and now >= self._saver.next_evaluated_at
-        if is_evaluated:
-            self._evaluated_step = evaluated_step
+        is_evaluated = self._is_due_for_evaluation(now)
         if is_for_mirror or is_evaluated or self._saver.is_due(now, shards_have_room=self._shards.all_have_room):
             self.begin(is_for_mirror=is_for_mirror, is_evaluated=is_evaluated)
+
+    def _is_due_for_evaluation(self, now: float) -> bool:
+        if not self._saver.evaluated or now < self._saver.next_evaluated_at or not self._shards.all_serving:
+            return False
+        steps = [version.outer_step for version in self._state.versions]
+        return self._best_models.takes_checkpoint(sum(steps) / len(steps))
+
+    def make_room(self, needed_bytes: float = math.inf) -> None:
+        """Give up the checkpoints for which no space is reserved, if the disk is full."""
+        self._spikes.make_room()
+        self._best_models.make_room(needed_bytes)
 
     def _poll_spikes(self, now: float) -> None:
         self._spikes.poll(now)
@@ -150,9 +163,10 @@ class Checkpointer:
     def write_complete(self, remote: dict[int, RemoteFragment]) -> None:
         """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
         facts = self._flushed_facts()
+        self._saver.evaluated = self._best_models.wanted
         self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
         # The export of the model needs room too.
-        self._spikes.make_room()
+        self.make_room(encoded_size(self._state.layout.num_parameters, "fp32"))
         self._poll_spikes(time.monotonic())
 
     def published(self) -> PublishedTensors:
@@ -173,4 +187,5 @@ class Checkpointer:
 
     def _record(self, path: Path, coverage: tuple[Coverage, ...], *, durable: bool) -> None:
         self._shards.checkpoint = path
+        self._best_models.refresh()
         self._tape.record(events.Checkpoint(path=f"{path.parent.name}/{path.name}", coverage=coverage), durable=durable)

@@ -183,8 +183,9 @@ def branched(parent: RunDirectory, saved: SavedRun, run_id: str, tape_bytes: int
     return _as_base(_as_new_stage(kept.checkpoint()), history, Ancestry(run_id, (*ancestry.forks, fork)), tape_bytes)
 
 
-def extended(directory: RunDirectory, final: SavedRun, run_spec: RunSpec) -> SavedRun:
+def extended(directory: RunDirectory, final: SavedRun, run_spec: RunSpec, *, has_new_data: bool = False) -> SavedRun:
     """Return the base that reopens a finished run with the length of ``run_spec``. It expects the same learners."""
     learner_ids = {account["learner_id"] for account in final.facts.accounts}
     history = replace(final.history_in(directory), known_learners=learner_ids, gone_learners=set())
-    return _as_base(_as_new_stage(final.with_spec(run_spec)), history, history.ancestry, _tape_end(directory, final))
+    base = _as_new_stage(final.with_spec(run_spec, has_new_data=has_new_data))
+    return _as_base(base, history, history.ancestry, _tape_end(directory, final))

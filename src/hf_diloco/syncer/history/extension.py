@@ -41,6 +41,24 @@ def is_longer(run_spec: RunSpec, config: SyncerConfig, epochs: float | None) -> 
     return _given_lengths(config, epochs).get(run_spec.length.unit.given, 0) > run_spec.length.amount
 
 
+def spec_for_new_data(saved: SavedRun, hello: Hello, final: Status) -> RunSpec | None:
+    """Return a new ``RunSpec`` if a learner brings other data to a finished run by epochs, otherwise ``None``.
+
+    The run then trains the script's epochs on that data. A dataset of an earlier stage continues where it ended.
+    """
+    run_spec, spec, datasets = saved.run_spec, hello.data, saved.facts.data.datasets
+    if run_spec.num_epochs is None or spec is None or not (spec.num_epochs and spec.epoch_size):
+        return None
+    known = datasets.get(find_dataset(datasets, spec) or "")
+    if known is not None and not (known.is_closed and known.unread((0, spec.limit))):
+        return None
+    return replace(
+        run_spec.with_length(spec.num_epochs),
+        estimated_steps=final.outer_step + spec.steps_until(spec.limit),
+        num_reopenings=run_spec.num_reopenings + 1,
+    )
+
+
 def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig, final: Status) -> RunSpec | None:
     """Return a new ``RunSpec`` if the learner or the syncer's option requests a longer run, otherwise ``None``.
 
@@ -49,7 +67,8 @@ def longer_spec(saved: SavedRun, hello: Hello, config: SyncerConfig, final: Stat
     run_spec = saved.run_spec
     unit, amount = run_spec.length.unit.given, run_spec.length.amount
     wanted = _given_lengths(config, None).get(unit, 0)
-    if unit is Unit.EPOCHS and hello.data and find_dataset(saved.facts.data.datasets, hello.data) is not None:
+    current = {name: data for name, data in saved.facts.data.datasets.items() if not data.is_closed}
+    if unit is Unit.EPOCHS and hello.data and find_dataset(current, hello.data) is not None:
         wanted = hello.data.num_epochs or 0
     elif unit is Unit.STEPS and hello.total_steps and hello.steps_from_epochs == run_spec.hello.steps_from_epochs:
         is_raised = hello.total_steps > amount * (_MIN_GROWTH if hello.steps_from_epochs else 1)

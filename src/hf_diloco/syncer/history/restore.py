@@ -20,7 +20,8 @@ from hf_diloco.storage.run_format import RUN_FORMAT
 logger = logging.getLogger(__name__)
 
 _LOG_EVERY_SECONDS = 30.0
-_BEFORE_SPIKE = "before-spike/"
+# A run can continue without the checkpoints in these directories.
+_CONSEQUENCES = {"before-spike": "its loss spike cannot be undone", "evaluated": "may have lost its best model"}
 _TAPE_PART = re.compile(r"tape/[0-9]+-(?P<end>[0-9]+)\.jsonl(\.gz)?")
 
 
@@ -95,9 +96,9 @@ def _download(store: Store, position: Position, manifest: Manifest, staging: Pat
     for name, checksum in sorted(manifest.files.items()):  # the checkpoint comes before the tape
         if store.download(position.file_key(checksum), staging / name, checksum):
             wanted[name] = checksum
-        elif name.startswith(_BEFORE_SPIKE):
-            logger.warning("%s is missing or damaged. The run continues, but its loss spike cannot be undone.", name)
-            lost_checkpoints += (f"{_BEFORE_SPIKE}{name.split('/')[1]}/",)
+        elif consequence := _CONSEQUENCES.get(name.partition("/")[0]):
+            logger.warning("%s is missing or damaged. The run continues, but %s.", name, consequence)
+            lost_checkpoints += ("/".join(name.split("/")[:2]) + "/",)
         elif _precedes_checkpoint(name, manifest, staging):
             logger.warning("%s is missing or damaged. The run continues without it, but cannot be replayed.", name)
         else:

@@ -181,13 +181,18 @@ class Resumption:
         ledger.restore(saved.facts, self.history, self.history.merges)
         return ledger.tokens_merged
 
-    def extend(self, run_spec: RunSpec, tape: Tape) -> None:
+    def extend(self, run_spec: RunSpec, tape: Tape, *, has_new_data: bool = False) -> None:
         """Reopen the finished run with the length of ``run_spec``. Call :meth:`begin` next."""
         assert self.saved is not None
-        tape.record(events.Extended(total_steps=run_spec.last_step, num_epochs=run_spec.num_epochs), durable=True)
+        event = events.Extended(
+            total_steps=run_spec.last_step, num_epochs=run_spec.num_epochs, has_new_data=has_new_data
+        )
+        tape.record(event, durable=True)
         if run_spec.num_epochs is not None and self._directory.epochs.exists():  # a resume would return to its value
             write_whole(self._directory.epochs, str(run_spec.num_epochs))
-        self.saved = self._base = continuation.extended(self._directory, self.saved, run_spec)
+        self.saved = self._base = continuation.extended(
+            self._directory, self.saved, run_spec, has_new_data=has_new_data
+        )
         self.history = self.saved.history_in(self._directory)
 
     def begin(self, tape: Tape) -> SavedRun:

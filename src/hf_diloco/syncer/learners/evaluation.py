@@ -33,7 +33,6 @@ class EvaluationSchedule:
         self._tape = tape
         self._ledger = ledger
         self._last_step: float = outer_step  # infinite if the learners cannot evaluate
-        self._requested_step = outer_step
         self._step_before_request: float = outer_step
 
     def request_if_due(self, outer_step: int) -> None:
@@ -43,19 +42,14 @@ class EvaluationSchedule:
             return
         if outer_step // every > self._last_step // every and (available := self._available(time.monotonic())):
             self.evaluator = min(available, key=evaluator_rank).learner_id
-            self.has_begun, self._requested_step = False, outer_step
+            self.has_begun = False
             self._step_before_request, self._last_step = self._last_step, outer_step
-            best = self._ledger.best_evaluation
+            best = self._ledger.best_evaluation(self.evaluator)
             self._links.send([self.evaluator], ms.Evaluate(best_score=best and best.score))
 
     def _available(self, now: float) -> list[Member]:
         """Return the learners that can evaluate. One that stands by does not return to its script."""
         return [member for member in self._rounds.present(now) if not member.stands_by]
-
-    @property
-    def requested_step(self) -> int | None:
-        """The step of the evaluation that has begun, if there is one."""
-        return self._requested_step if self.evaluator is not None and self.has_begun else None
 
     def confirm(self, learner_id: int) -> None:
         """Record that a learner has begun the evaluation that it was asked for."""
@@ -96,6 +90,9 @@ class EvaluationSchedule:
             )
             return
         logger.info("[syncer · step %d] Evaluation loss: %.4f", message.outer_step, message.loss)
-        evaluation = Evaluation(message.outer_step, message.loss, message.score, message.digests)
+        stage = self._ledger.account(learner_id).stage
+        evaluation = Evaluation(
+            message.outer_step, message.loss, message.score, message.digests, stage, message.weights
+        )
         self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()))
         self._ledger.evaluations.append(evaluation)

@@ -91,7 +91,7 @@ class FinalEvaluation:
         is_current = [held.version for held in member.fragments] == list(rounds.current)
         if rounds.phase is RunPhase.FINISHED or (is_alone and is_current):
             self._stage = _Stage.EVALUATING
-            best = self._ledger.best_evaluation
+            best = self._ledger.best_evaluation(self._learner_id)
             self._links.send([self._learner_id], ms.Evaluate(best_score=best and best.score, is_final=True))
 
     def forget(self, learner_id: int) -> None:

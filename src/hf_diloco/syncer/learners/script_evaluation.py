@@ -1,24 +1,35 @@
-"""Records the evaluations that scripts run by themselves, and waits for those of the final model."""
+"""Records the evaluations that scripts run by themselves, announces the best, and waits for the last."""
 
 from __future__ import annotations
 
 from hf_diloco import timebase as time
+from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
+from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.members import Members
 from hf_diloco.storage import events
 from hf_diloco.storage.script_results import ScriptResults, ScriptScore
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.best_models import BestModels
+from hf_diloco.syncer.status.scores import describe_best
 
 
 class ScriptEvaluations:
     """The syncer's side of ``learner.reporting_link``."""
 
-    def __init__(self, results: ScriptResults, members: Members, tape: Tape) -> None:
+    def __init__(
+        self, results: ScriptResults, members: Members, tape: Tape, links: SyncerLinks, best_models: BestModels
+    ) -> None:
         self.results = results
         self._members = members
         self._tape = tape
+        self._links = links
+        self._best_models = best_models
+        best_models.keep_selected(results)
         self._hosts: dict[int, str] = {}
+        self._stages: dict[int, str] = {}
+        self._announced: dict[int, ms.BestModel] = {}
         # These learners have left the run and evaluate the final model. Each heartbeat moves their deadline.
         self._deadlines: dict[int, float] = {}
 
@@ -29,8 +40,9 @@ class ScriptEvaluations:
 
     def forget(self, learner_id: int) -> None:
         """Forget a learner whose connection has ended."""
-        self._hosts.pop(learner_id, None)
-        self._deadlines.pop(learner_id, None)
+        for by_learner in (self._hosts, self._stages, self._announced, self._deadlines):
+            by_learner.pop(learner_id, None)
+        self._best_models.end_evaluation(learner_id)
 
     def observe(self, learner_id: int, message: ms.Message) -> None:
         """Follow the messages of a learner, including those after its goodbye."""
@@ -38,11 +50,29 @@ class ScriptEvaluations:
             return
         if isinstance(message, ms.ScriptEvaluated):
             self._record(learner_id, message)
+        elif isinstance(message, ms.EvaluationBegins):
+            self._best_models.begin_evaluation(learner_id, message.weights)
         elif isinstance(message, ms.ScriptWarning):
             self.results = self.results.with_warning(message.text)
         elif learner_id in self._deadlines or (isinstance(message, ms.Goodbye) and message.will_evaluate):
             member = self._members.get(learner_id)
             self._deadlines[learner_id] = time.monotonic() + (member.timeout(HUNG_SECONDS) if member else HUNG_SECONDS)
+
+    def announce_best(self) -> None:
+        """Tell each learner about the best model of its stage, if that or its location has changed."""
+        messages = {one.stage: self._describe(one) for one in self.results.best}
+        for learner_id, stage in self._stages.items():
+            if stage in messages and messages[stage] != self._announced.get(learner_id):
+                self._announced[learner_id] = messages[stage]
+                self._links.send([learner_id], messages[stage])
+
+    def _describe(self, best: ScriptScore) -> ms.BestModel:
+        holder = self._members.get(best.learner_id)
+        has_failed = holder is None or holder.connection is Connection.ABSENT
+        lines = describe_best(best, self._best_models.find(best.weights), self._best_models.directory.path)
+        return ms.BestModel(
+            cost=best.cost, checkpoint="" if has_failed else best.checkpoint, description="\n".join(lines)
+        )
 
     def awaited(self, now: float) -> list[int]:
         """Return the learners that are still evaluating the final model."""
@@ -64,14 +94,19 @@ class ScriptEvaluations:
                 learner_id=learner_id, host=host, output_dir=output_dir, loads_best=report.loads_best, **score._asdict()
             )
 
+        self._stages[learner_id] = report.stage
         if report.latest is not None:
             latest = with_origin(report.latest)
             self._update(self.results.with_evaluation(latest), events.ScriptEvaluation(score=latest))
-            if latest.model == "final":
-                self.forget(learner_id)
-        best = with_origin(report.best) if report.best else None
-        event = events.BestCheckpoint(host=host, output_dir=output_dir, score=best)
-        self._update(self.results.with_best(host, output_dir, best), event)
+        for score in filter(None, (report.best, report.latest)):
+            if (results := self.results.with_best(with_origin(score))).best:
+                best = results.best[0]
+                self._update(results, events.BestCheckpoint(host=best.host, output_dir=best.output_dir, score=best))
+        self._best_models.keep_selected(self.results)
+        self._best_models.end_evaluation(learner_id)
+        if report.latest is not None and report.latest.model == "final":
+            self.forget(learner_id)
+        self.announce_best()
 
     def _update(self, results: ScriptResults, event: events.Event) -> None:
         if results != self.results:

@@ -15,12 +15,13 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.link_policy import allows_lagging
-from hf_diloco.storage.rollback import NUM_EVALUATED, NUM_HOURLY, fallback_step
+from hf_diloco.storage.rollback import NUM_HOURLY, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
 
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 _FP32_BYTES = 4
+NUM_EVALUATED = 2  # --eval-every keeps the best model, and the one that is being evaluated.
 
 
 def checkpoint_bytes_per_parameter(config: SyncerConfig) -> int:

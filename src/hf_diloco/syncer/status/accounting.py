@@ -17,7 +17,7 @@ from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
-from hf_diloco.storage.run_totals import Evaluation, FormatCounts, Workload
+from hf_diloco.storage.run_totals import Evaluation, FormatCounts, Workload, of_stage
 from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens
 from hf_diloco.syncer.status.bottleneck import RecentMerges
 
@@ -86,6 +86,8 @@ class Account:
     trained_examples: dict[str, int] = field(default_factory=dict)
     merged_examples: dict[str, float] = field(default_factory=dict)
     dropped_examples: dict[str, int] = field(default_factory=dict)
+    was_preempted: bool = False
+    stage: str = field(default="", init=False)  # see `messages.Score`
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
     late: tuple[float, str] = field(default=(-math.inf, ""), init=False)  # time and reason of the last late update
@@ -271,6 +273,7 @@ class Account:
             tokens_overwritten=sum(self.overwritten.values()),
             tokens_lost_by_reason=self.tokens_lost_by_reason(),
             restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
+            was_preempted=self.was_preempted,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,
@@ -380,6 +383,7 @@ class Ledger:
         Tokens that ``later`` had not merged are lost. Those that only it had merged are undone: they leave the
         accounts, and the fork records their number.
         """
+        self.bytes_received, self.bytes_sent = later.bytes_received, later.bytes_sent
         for account in self.accounts.values():
             account.trained = {process: round(merged) for process, merged in account.merged.items()}
         for learner_id, reached in later.accounts.items():
@@ -483,10 +487,10 @@ class Ledger:
             sorted(participant.learner_id for participant in participants) or self.last_participants
         )
 
-    @property
-    def best_evaluation(self) -> Evaluation | None:
-        """The best evaluation result of the global model so far (lower scores are better)."""
-        return min(self.evaluations, key=lambda one: one.score, default=None)
+    def best_evaluation(self, learner_id: int | None = None) -> Evaluation | None:
+        """Return the evaluation of the global model with the lowest score, in a learner's stage or the latest one."""
+        stage = None if learner_id is None else self.account(learner_id).stage
+        return min(of_stage(self.evaluations, stage), key=lambda one: one.score, default=None)
 
     def end(self) -> None:
         """Mark all unmerged tokens as lost at the end of the run."""
@@ -508,7 +512,7 @@ class Ledger:
             learner.tokens_per_second = account.token_rate.of(account.trained.get(account.incarnation, 0), now)
             learner.computing = None if paused is None else max(1 - paused, 0.0)
             learners.append(learner)
-        best = self.best_evaluation
+        best = self.best_evaluation()
         return Status(
             merges=self.num_merges,
             last_participants=self.last_participants,

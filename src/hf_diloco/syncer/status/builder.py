@@ -167,6 +167,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status.stopped_early = run.has_stopped_early
     _describe_incidents(status, run)
     run.health.describe(status)
+    run.best_models.describe(status)
     run.wait_report.describe(status, now)
     for learner in status.learners:
         if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:

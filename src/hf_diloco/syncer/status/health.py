@@ -1,4 +1,4 @@
-"""Warns the operator when learners keep missing merges, and when the global model's loss spikes or ends up worse."""
+"""Warns the operator when learners keep missing merges, and when the global model's loss spikes."""
 
 from __future__ import annotations
 
@@ -10,16 +10,13 @@ from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.participation import Participation
 from hf_diloco.storage import events
-from hf_diloco.storage.rollback import evaluated_step
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_totals import lowest_loss
-from hf_diloco.storage.status_file import BetterModel, Status
+from hf_diloco.storage.status_file import Status
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
 from hf_diloco.syncer.status.accounting import Ledger
 
 _WARN_EVERY_SECONDS = 3600.0
-_TOLERATED_RISE = 0.01  # of the evaluation loss, from its lowest value to that of the saved model
 
 
 class RunHealth:
@@ -29,7 +26,6 @@ class RunHealth:
         self.spikes = SpikeWatch(config, tape, directory)
         self._ledger = ledger
         self._tape = tape
-        self._directory = directory
         self._participation = Participation(config)
         self._merged_at: dict[int, float] = {}  # by fragment
         self._warn_at = -math.inf
@@ -60,16 +56,8 @@ class RunHealth:
             self._warn_at = now + _WARN_EVERY_SECONDS
             self._tape.warn(warning)
 
-    def _better_model(self, saved_loss: float | None) -> BetterModel | None:
-        lowest = None if saved_loss is None else lowest_loss(self._ledger.evaluations)
-        if saved_loss is None or lowest is None or saved_loss - lowest.loss <= _TOLERATED_RISE * abs(lowest.loss):
-            return None
-        kept = evaluated_step(self._directory, lowest.outer_step)
-        return BetterModel(outer_step=lowest.outer_step, loss=lowest.loss, checkpoint_step=kept)
-
     def describe(self, status: Status) -> None:
         """Add the findings to a status."""
-        status.better_model = self._better_model(status.saved_model_loss)
         self.spikes.describe(status)
         if (recent := self._participation.recent) is not None:
             status.participation = round(recent.share, 3)

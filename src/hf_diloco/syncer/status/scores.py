@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import math
+import os
+import shlex
+from pathlib import Path
+
 from hf_diloco.storage.script_results import ScriptScore
-from hf_diloco.storage.status_file import Status
+from hf_diloco.storage.status_file import KeptModel, Status
+
+# If the syncer's checkpoint is further from the evaluated weights, the learner's is named too.
+_NEAR_STEPS = 10
+
+
+def values_of(score: ScriptScore) -> dict[str, float]:
+    """Return the loss and the script's metrics by name, as far as they are known."""
+    values = {"loss": score.loss, "accuracy": score.accuracy}
+    if score.value is not None:
+        values[_printable(score.metric)] = score.value
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def describe_score(score: ScriptScore) -> str:
     """Give the loss and the script's metric, and say which model has them."""
-    values = {"loss": score.loss}
-    if score.value is not None:
-        values[_printable(score.metric)] = score.value
-    known = [f"{name} {value:.4f}" for name, value in values.items() if value is not None]
+    known = [f"{name} {value:.4f}" for name, value in values_of(score).items()]
     return f"{', '.join(known) or 'no finite loss'} ({describe_model(score)})"
 
 
@@ -33,31 +46,55 @@ def last_evaluation_line(status: Status) -> str:
     return f"Last evaluation by the script{remark}: {describe_score(latest)}"
 
 
-def best_model_lines(status: Status) -> list[str]:
-    """Say where the best checkpoint is. If its machine may be gone, also name the best one on another machine."""
-    if not (checkpoints := status.script_results.best):
-        return []
-    # Sites with their own training data tend to have their own held-out data, whose scores cannot be compared.
-    if len(status.coverage) > 1:
-        return [f"Best model of learner {one.learner_id}: {_locate(one)}" for one in checkpoints]
-    best = checkpoints[0]
-    lines = [f"Best model: {_locate(best)}"]
-    # A replacement can have the host name or the id of the machine that it replaces, but not its disk.
-    present = {(row.learner_id, row.host_name) for row in status.learners if row.state != "absent"}
-    reachable = next((one for one in checkpoints if (one.learner_id, one.host) in present), best)
-    if reachable is not best:
-        lines.append(f"That learner has disconnected. If its disk is gone, use {_locate(reachable)}")
+def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
+    """Name the best model of each stage, beginning with the latest. With ``run_dir``, also say how to get it."""
+    results = status.script_results
+    lines: list[str] = []
+    for score in results.best:
+        if score is results.best_of(score.stage):
+            label = "Best model of another stage or evaluation set" if lines else "Best model"
+            first, *rest = describe_best(score, status.kept_models.get(score.stage), run_dir)
+            lines += [f"{label}: {first}", *rest]
     return lines
 
 
+def describe_best(score: ScriptScore, kept: KeptModel | None, run_dir: Path | None) -> list[str]:
+    """Give the score of a best model, followed by lines that say how to get it."""
+    lines = [describe_score(score)]
+    if run_dir is None:
+        return lines
+    if score.model == "final":
+        return [f"{lines[0]}, in {run_dir / 'model'}"]
+    if kept is not None:
+        lines.append(export_advice(kept, run_dir))
+    if score.checkpoint and (kept is None or abs(kept.steps_ahead) > _NEAR_STEPS):
+        lines.append(f"The script saved it to {_printable(score.checkpoint)} on {_printable(score.host)}.")
+    return lines
+
+
+def export_advice(kept: KeptModel, run_dir: Path) -> str:
+    """Say how close the syncer's checkpoint is to an evaluated model, and give the command that exports it."""
+    step = kept.checkpoint_step
+    named = run_dir.resolve() if run_dir.name in ("", "..") else run_dir
+    target = Path(f"{named}-step-{step}")
+    command = ["hf-diloco", "export", str(run_dir), str(target), "--checkpoint", str(step)]
+    if os.path.exists(target):  # An earlier summary has given the same advice.
+        command.append("--force")
+    return f"The syncer has kept {describe_kept(kept)}. To export them on its host: {shlex.join(command)}"
+
+
+def describe_kept(kept: KeptModel) -> str:
+    """Say how the weights of a checkpoint relate to the evaluated ones."""
+    if kept.is_exact:
+        return "the evaluated weights"
+    num_steps = max(math.ceil(abs(kept.steps_ahead)), 1)
+    return f"global weights within about {num_steps:,} step{'s' * (num_steps > 1)} of the evaluated ones"
+
+
 def has_stopped_improving(status: Status) -> bool:
-    """Return whether a script has stopped early after its best evaluation, so that no more training is wanted."""
-    best, latest = status.script_results.best, status.script_results.latest
-    return bool(status.stopped_early and best and latest and best[0].global_step < latest.global_step)
-
-
-def _locate(score: ScriptScore) -> str:
-    return f"{_printable(score.checkpoint)} on {_printable(score.host)}, with {describe_score(score)}"
+    """Return whether an evaluation has made a script stop early, so that no more training is wanted."""
+    results = status.script_results
+    return bool(status.stopped_early and results.best and any(one.stops_training for one in results.recent))
 
 
 def _printable(text: str) -> str:
