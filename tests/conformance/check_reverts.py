@@ -57,7 +57,7 @@ REVERTS = {
         TRAINER + "evaluation.py", "stack.enter_context(member.learner.published())", "pass", RESULTS, "best and 9"
     ),
     "best model: it is kept": Revert(
-        TRAINER + "adapter.py", "self._has_loaded_best = True", "pass", RESULTS, "best and 9"
+        TRAINER + "adapter.py", "self._session.has_loaded_best = True", "pass", RESULTS, "best and 9"
     ),
     "best model: early stopping waits for merges": Revert(
         TRAINER + "evaluation.py", "if not member.has_new_merges():", "if False:", ADAPTER, "early_stopping"
@@ -69,7 +69,7 @@ REVERTS = {
         "protocol/learner/position.py", "if step > self._step_by_data or", "if True or", TRAINING, "finite"
     ),
     "progress: every epoch has its events": Revert(
-        TRAINER + "adapter.py", "self._epochs.ends() if self._epochs else ()", "()", TRAINING, "many"
+        TRAINER + "adapter.py", "self._end_epoch()", "False", TRAINING, "many"
     ),
     "progress: it drives any scheduler": Revert(
         SHARED + "schedules.py", "if self._states and", "if False and", "integrations/test_schedules.py", "torch"
@@ -111,7 +111,7 @@ REVERTS = {
         "data/sources/custom_loaders.py", "if not wraps_iterator(sampler) and", "if False and", LOADERS, "unshuffled"
     ),
     "loaders: the fallback reseeds": Revert(
-        TRAINER + "adapter.py", "if member.feed is None:", "if False:", LOADERS, "different_batches"
+        TRAINER + "session.py", "if member.feed is None:", "if False:", LOADERS, "different_batches"
     ),
     "loaders: fingerprints ignore rounding": Revert(
         "data/sources/fingerprint.py", "if not exact and (floats", "if False and (floats", LOADERS, "fingerprint"

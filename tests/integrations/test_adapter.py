@@ -71,7 +71,7 @@ def test_syncer_is_not_told_the_loss_that_trainer_logs_in_place_of_nan(tmp_path,
         def on_log(self, args, state, control, logs, **kwargs):
             if "loss" in logs:
                 logged.append(logs["loss"])
-                reported.append(adapter(trainer)._loss.get())
+                reported.append(adapter(trainer)._session.loss.get())
 
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), Spoil(), max_steps=6, logging_steps=2)
     trainer.train()

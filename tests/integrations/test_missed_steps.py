@@ -4,6 +4,7 @@ import copy
 import io
 import json
 import pickle
+from functools import partial
 
 import msgspec
 import pytest
@@ -13,7 +14,8 @@ from test_distributed_data import learner, table
 from transformers import TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 
-from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.trainer.adapter import _call_event
 from hf_diloco.integrations.trainer.missed_steps import MAX_MISSED_STEPS, MissedSteps
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep
 from hf_diloco.storage.status_file import Status
@@ -39,7 +41,8 @@ def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], is_
     handler = CallbackHandler([DefaultFlowCallback()], None, None, None, None)
     handler.callbacks = list(callbacks)
     state, control = TrainerState(global_step=40 if resumed_at else 0, max_steps=100), TrainerControl()
-    missed = MissedSteps(handler, resumed_at, gather, Hooks(), [torch.zeros(1, requires_grad=not is_frozen)])
+    missed = MissedSteps(handler, resumed_at, gather, [torch.zeros(1, requires_grad=not is_frozen)])
+    Override(handler, "call_event", partial(_call_event, missed))
     for step in range(41, 41 + num_steps):
         handler.on_step_begin(None, state, control)
         state.global_step += 1

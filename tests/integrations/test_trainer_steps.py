@@ -13,9 +13,10 @@ from trainers import adapter, make_trainer
 from transformers import ProgressCallback, TrainerCallback, TrainerState
 
 from hf_diloco import recipe_step
+from hf_diloco.integrations.trainer.adapter import _set_length
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.step_warnings import is_far_behind
-from hf_diloco.integrations.trainer.steps import RunSteps
+from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.recipe import Recipe
@@ -64,7 +65,7 @@ def test_length_and_fractional_intervals_of_a_late_learner_refer_to_the_whole_ru
     position = position_at(schedule, unit=Unit.RECIPE_STEPS, length=100)
     joined = SimpleNamespace(schedule=schedule)
     member = SimpleNamespace(learner=joined, feed=None, position=position, num_missed_steps=run_step)
-    RunSteps(trainer, member, has_epoch_limit=False)
+    _set_length(trainer, member, num_steps_to_skip(member, 0, has_epoch_limit=False))
     assert (trainer.state.max_steps, trainer.state.eval_steps) == (50, 5)
 
 

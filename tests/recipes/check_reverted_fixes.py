@@ -40,7 +40,7 @@ REVERTS = {
         },
     ),
     "a new process counts its steps from 0": (
-        Edit("integrations/trainer/steps.py", "= member.num_missed_steps", "= 0"),
+        Edit("integrations/trainer/steps.py", "member.num_missed_steps", "0"),
         {"a branch completes the recipe": "curriculum:"},
     ),
     "a new process skips the step that a callback waits for": (

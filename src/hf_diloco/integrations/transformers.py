@@ -133,8 +133,8 @@ class DiLoCoCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Clip the gradients as for the combined batch of all learners."""
-        if (adapter := self._adapter(state)) and adapter.clipping:
-            adapter.clipping.clip(kwargs["model"].parameters())
+        if adapter := self._adapter(state):
+            adapter.before_optimizer_step(kwargs["model"])
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Send local updates to the syncer and apply any global updates that have arrived."""

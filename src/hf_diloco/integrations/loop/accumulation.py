@@ -11,7 +11,6 @@ from accelerate.utils import DistributedType
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 
 
@@ -99,7 +98,7 @@ class DividedAccumulation:
         position, schedule = self._member.position, self._member.learner.schedule
         if position.is_by_epochs:
             return self._budget.share_with_reserve(schedule, position.share)
-        if self._member.feed is None or position.unit is not Unit.RECIPE_STEPS:
+        if self._member.feed is None or not position.counts_recipe_steps:
             return schedule.batch_share
         # Before this process has had another share, `count_examples` would take a short step for a whole one.
         self._has_divided |= schedule.batch_share != 1

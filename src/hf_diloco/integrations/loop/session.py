@@ -38,7 +38,6 @@ from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_loop_parallelism
-from hf_diloco.protocol.length import Unit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,7 +167,7 @@ class LoopSession:
             member.step(was_skipped=True)
         if not setup.takes_all_steps:
             self.budget.num_taken += num_updates
-        elif member.position.unit is Unit.RECIPE_STEPS:
+        elif member.position.counts_recipe_steps:
             member.position.completes_own_steps = self.budget.is_nearly_spent
         with saving_on_failure(member, setup.save_checkpoint):
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))

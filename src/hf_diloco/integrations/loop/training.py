@@ -32,7 +32,6 @@ from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.processes.target import LOOP_ATTACHED
-from hf_diloco.protocol.length import Unit
 
 # A loop that has missed at most this share of the run still takes all its steps, however long they take.
 _MAX_MISSED_SHARE = 0.1
@@ -112,6 +111,7 @@ class AttachedTraining:
                 raise
             reject(f"the syncer rejected this learner, whose scheduler gives no run length. {SET_LENGTH} ({error})")
         member = self.member = session.member
+        self._position = member.position
         self.model = model
         self.dataloader = dataloader
         self.num_ranks = accelerator.num_processes
@@ -183,10 +183,6 @@ class AttachedTraining:
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
 
-    @property
-    def _counts_recipe_steps(self) -> bool:
-        return self.member.position.unit is Unit.RECIPE_STEPS
-
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
         return self._depth > 0 or optimizer is inner_optimizer(self.session.setup.optimizer)
@@ -229,7 +225,7 @@ class AttachedTraining:
         if after_run is None:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
-        if self._counts_recipe_steps and not self._is_past_plan and not after_run.keeps_average:
+        if self._position.counts_recipe_steps and not self._is_past_plan and not after_run.keeps_average:
             has_lost_count = self._num_missed > _MAX_MISSED_SHARE * self.contract.planned_updates
             # A script that begins further passes ends only at its last step.
             may_give_up = has_lost_count and num_extra_passes <= 0
@@ -319,7 +315,9 @@ class AttachedTraining:
                 f"the script's last known save was after {self._saved_after} of its {self._num_trained} steps, before "
                 "the final merges. The final model is in RUN_DIR/model."
             )
-        elif self._counts_recipe_steps and self._may_have_missed_last_step(has_saved=self._after_run.has_saved):
+        elif self._position.counts_recipe_steps and self._may_have_missed_last_step(
+            has_saved=self._after_run.has_saved
+        ):
             say(
                 "if the script saves its model only at its last step, the run was complete before this learner got "
                 "there. The final model is in RUN_DIR/model."
@@ -353,13 +351,13 @@ class AttachedTraining:
         what = f"{self.contract.planned_updates} steps"
         if member.position.is_by_epochs:
             what = "1 epoch" if length.num_epochs == 1 else f"{length.num_epochs:g} epochs"
-        if member.position.unit is Unit.TOKENS:
+        if not member.position.has_script_length:
             what = f"{member.position.length:,} tokens"
         elif self.contract.is_inferred:
             what += ", as its scheduler implies (--epochs or --total-steps overrides this)"
         names = " and ".join(self.model) if isinstance(self.model, ModelGroup) else type(self.model).__name__
         print(f"{LOOP_ATTACHED} of {names}. The run has {what}.", file=sys.stderr, flush=True)
-        if self._counts_recipe_steps:
+        if self._position.counts_recipe_steps:
             say(
                 f"this loop takes all of its {self.contract.planned_updates} steps, so more learners save time only by "
                 "dividing its gradient accumulation. If it has too few batches for that, they train more examples "
@@ -372,7 +370,7 @@ class AttachedTraining:
             result = step(*args, **kwargs)
         session = self.session
         session.budget.num_taken += self._accelerator.sync_gradients
-        counts_steps = self._counts_recipe_steps or self._num_passes > self.contract.planned_passes
+        counts_steps = self._position.counts_recipe_steps or self._num_passes > self.contract.planned_passes
         if self._after_run and self._accelerator.sync_gradients and counts_steps:
             self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
         if not self.is_open:

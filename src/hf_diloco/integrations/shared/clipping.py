@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from hf_diloco.algorithm.clipping import CombinedClipping
-from hf_diloco.integrations.shared.overrides import Hooks, Override
+from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.learner.rank import Rank
 from hf_diloco.learner.weight_decay import normalizes_gradients
 from hf_diloco.protocol.schedule import Schedule
@@ -70,20 +70,18 @@ class TrainerClipping:
     between the last backward pass and the event, so that Trainer only unscales the gradients and logs their norm.
     """
 
-    def __init__(self, trainer: Any, learner: Rank, hooks: Hooks) -> None:
+    def __init__(self, trainer: Any, learner: Rank) -> None:
         self._args = trainer.args
         self._gradient_state = trainer.accelerator.gradient_state
         self._learner = learner
         self._combined = CombinedClipping()
         self._max_norm: float | None = None  # the script's, while it is replaced
-        if normalizes_gradients(trainer.optimizer) and not trainer.is_deepspeed_enabled:
-            hooks.override(trainer, "training_step", self._training_step)
-            hooks.callback(self._restore_limit)
+        self._applies = normalizes_gradients(trainer.optimizer) and not trainer.is_deepspeed_enabled
 
     def clip(self, parameters: Iterable[Tensor]) -> None:
         """Clip the gradients, unless Trainer has done so."""
         max_norm = self._max_norm
-        self._restore_limit()
+        self.restore_limit()
         if max_norm is None or not (weights := [weight for weight in parameters if weight.grad is not None]):
             return
         by_mesh = defaultdict(list)  # no operation can span several device meshes
@@ -94,17 +92,17 @@ class TrainerClipping:
             clip_grads_with_norm_(group, max_norm, norm)
         _correct(weights, self._combined, norm, max_norm, self._learner.schedule)
 
-    def _training_step(self, training_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        loss = training_step(*args, **kwargs)
+    def after_backward(self) -> None:
+        """Take over from Trainer's clipping after the last batch of a step."""
         limit = self._args.max_grad_norm or 0.0
-        will_clip = self._gradient_state.sync_gradients and 0 < limit < math.inf
+        will_clip = self._applies and self._gradient_state.sync_gradients and 0 < limit < math.inf
         if will_clip:
             self._learner.max_gradient_norm = limit
         if will_clip and self._combined.begin_step(self._learner.schedule.num_clipped_together):
             self._max_norm, self._args.max_grad_norm = limit, _UNREACHABLE_NORM
-        return loss
 
-    def _restore_limit(self) -> None:
+    def restore_limit(self) -> None:
+        """Give the script its ``max_grad_norm`` back."""
         if self._max_norm is not None:
             self._args.max_grad_norm, self._max_norm = self._max_norm, None
 

@@ -52,7 +52,6 @@ from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
-from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 
 _STEPS_WITHOUT_TOKENS = 10  # in a row
@@ -379,10 +378,10 @@ class Membership:
             )
         if not position.length or position.share >= 1 - LENGTH_TOLERANCE:
             return None
-        if position.unit is Unit.TOKENS:
+        if not position.has_script_length:
             reached = f"{position.share:.0%} of the run's tokens"
             remedy = "To train all tokens, raise the script's number of steps."
-        elif position.unit is Unit.RECIPE_STEPS:
+        elif position.counts_recipe_steps:
             reached = f"{round(position.share * position.length):,} of the recipe's {position.length:,} steps"
             remedy = _HOW_TO_CONTINUE
         else:

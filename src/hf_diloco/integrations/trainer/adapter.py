@@ -1,69 +1,64 @@
-"""Connects a ``Trainer`` to a DiLoCo run."""
+"""Owns Trainer's step: wraps each of its methods once, and decides after each step whether training continues.
+
+No other module writes Trainer's counters or its ``control``. The helpers in ``TrainerSession`` return values instead.
+"""
 
 from __future__ import annotations
 
-import logging
+import copy
 import warnings
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from enum import Enum, auto
 from functools import partial
+from itertools import islice
 from typing import Any, NoReturn, cast
 
 from transformers import Trainer, TrainerCallback, TrainerControl
 from transformers.trainer_callback import DefaultFlowCallback
-from transformers.trainer_utils import IntervalStrategy, SaveStrategy, SchedulerType
+from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.data.partition.datasets import data_seed
-from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.shared.position import (
     checkpoint_position,
     forget_rolled_back,
     run_position,
-    take_recipe_position,
 )
 from hf_diloco.integrations.shared.rescue import saving_on_failure
-from hf_diloco.integrations.shared.schedules import warn_if_stuck, warn_of_length
-from hf_diloco.integrations.trainer.accumulation import trainer_step
+from hf_diloco.integrations.shared.schedules import warn_if_stuck
 from hf_diloco.integrations.trainer.checkpoints import (
     is_split_at_load,
-    last_position,
     load_all,
     protect_checkpoints,
     saved_position,
 )
 from hf_diloco.integrations.trainer.console import Console
-from hf_diloco.integrations.trainer.data import TrainerData, UnboundedEpochs, end_epochs_together, trainer_source
+from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
-from hf_diloco.integrations.trainer.epochs import RunEpochs
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
-from hf_diloco.integrations.trainer.last_step import LastStep
-from hf_diloco.integrations.trainer.length import apply_epochs, trainer_phases
-from hf_diloco.integrations.trainer.loss import RecentLoss
 from hf_diloco.integrations.trainer.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.outputs import Outputs
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
+from hf_diloco.integrations.trainer.session import TrainerSession, describe_script, prepare_arguments
 from hf_diloco.integrations.trainer.stack import serves
-from hf_diloco.integrations.trainer.step_warnings import StepWarnings
-from hf_diloco.integrations.trainer.steps import RunSteps
-from hf_diloco.integrations.trainer.trackers import separate_trackers
-from hf_diloco.integrations.trainer.unused_pass import UnusedPass
-from hf_diloco.integrations.trainer.user_files import link_user_files
-from hf_diloco.learner.description import JoiningScript
+from hf_diloco.integrations.trainer.steps import max_steps, steps_in_whole_run
 from hf_diloco.libraries import TESTED_VERSIONS, check_call
 from hf_diloco.links.base import LearnerLink
-from hf_diloco.model.parallelism import check_parallel_sizes
-from hf_diloco.protocol.length import Unit
-
-logger = logging.getLogger(__name__)
 
 # Each with the step by whose `on_step_end` Trainer has called it.
 _ESSENTIAL_PATCHES = {"get_batch_samples": 1, "_maybe_log_save_evaluate": 2}
+
+
+class Decision(Enum):
+    """What a learner does after a step. It follows from values that are the same on all ranks."""
+
+    CONTINUE = auto()
+    FINISH = auto()  # The run or Trainer has no step left. Wait for the final global model.
+    LEAVE = auto()  # A callback has stopped training. Send the unmerged steps, and keep the local model.
+    DRAIN = auto()  # The learner is preempted or the run is stopped. Send the unmerged steps, save and exit.
 
 
 class TrainerAdapter:
@@ -85,30 +80,19 @@ class TrainerAdapter:
         self._plugin = plugin
         self._distributes = distributes
         self._num_epochs = 0  # that the script asks for, if the data is distributed
-        self._num_steps = 0  # of this train() call
-        self._num_tokens_seen = 0  # Trainer's count after the last completed step
+        self._session: TrainerSession  # exists while `member` is set
+        self._outputs: Outputs  # from the first train() call on
+        self._hooks = Hooks()  # of the current train() call
+        self._decision = Decision.CONTINUE  # until it has been carried out
         self._evaluations = Evaluations(trainer)
-        self._outputs: Outputs | None = None
-        self._data: TrainerData | None = None
-        self._epochs: RunEpochs | None = None
-        self._unused_pass: UnusedPass | None = None
-        self.clipping: TrainerClipping | None = None
-        self._loss: RecentLoss  # during train()
-        self._hooks = Hooks()  # likewise
-        self._steps: RunSteps | None = None
-        self._warnings: StepWarnings | None = None
         self._console = Console()
-        self._missed_steps: MissedSteps | None = None
-        self._last_step: LastStep | None = None
-        # This finishes or leaves the run. It is set at the last step.
-        self._ending: Callable[[], None] | None = None
         self._has_warned_of_schedule = False
-        self._has_loaded_best = False
         self._ended_with_global: bool | None = None  # None until train() has ended
         self._used_patches: set[str] = set()
         check_call(Trainer, "_save_checkpoint", trainer.model, None)  # on preemption
         check_call(Trainer, "save_model", _internal_call=True)  # before an upload
-        self._prepare_arguments()
+        prepare_arguments(trainer, plugin, distributes=distributes)
+        Override(trainer, "evaluate", self._evaluations.evaluate)
         Override(trainer, "set_initial_training_values", self._set_initial_training_values)
         Override(trainer, "_load_from_checkpoint", self._load_from_checkpoint)
         Override(trainer, "_save_checkpoint", self._save_checkpoint)
@@ -127,156 +111,297 @@ class TrainerAdapter:
         """
         self.close()
         trainer, callback = self.trainer, self._callback
-        args, state = trainer.args, trainer.state
-        use_learner_directory(args, self._plugin.learner_id)
-        _warn_of_moving_reference(trainer)
-        saved = saved_position(state)
-        self._has_loaded_best = False
+        state, dataloader = trainer.state, objects.get("train_dataloader")
+        use_learner_directory(trainer.args, self._plugin.learner_id)
         self._ended_with_global = None
-        self._num_steps = 0
-        self._num_tokens_seen = state.num_input_tokens_seen
-        self._evaluations.reset()
+        self._decision = Decision.CONTINUE
+        self._evaluations.reset(trainer)
         state.num_train_epochs = self._num_epochs or state.num_train_epochs
-        optimizer, scheduler, dataloader = map(objects.get, ("optimizer", "lr_scheduler", "train_dataloader"))
-        script = JoiningScript(
-            total_steps=state.max_steps,
-            steps_from_epochs=args.max_steps <= 0,
-            resumed_at=saved["global_step"],
-            resumed_from=saved.get("run_key", ""),
-            recipe_position=take_recipe_position(saved),
-            work_record=last_position(trainer).get("work", ""),
-            processing_class=objects.get("processing_class"),
-            accelerator=trainer.accelerator,
-            optimizer=optimizer,
-            scheduler=scheduler,
-            phases=trainer_phases(trainer),
-            step=trainer_step(trainer)._replace(may_shrink=args.auto_find_batch_size),
-        )
         member = Membership(
             objects["model"],
             self._plugin,
-            script,
+            describe_script(trainer, objects),
             link=make_link() if make_link else None,
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
             own_epoch=lambda: int(state.epoch or 0),
         )
         member.join()
-        self.member = member
-        member.shutdown.evaluate = partial(self._evaluations.evaluate_for_syncer, weakref.proxy(member))
         self._hooks.callback(member.end)
+        # The member must not keep this object alive, because its collection closes the connection.
+        member.shutdown.evaluate = partial(TrainerAdapter._evaluate_for_syncer, weakref.proxy(self))
         check_sequence_parallelism(trainer, is_distributed=member.feed is not None)
         protect_checkpoints(trainer, member)
         self._evaluations.begin(member)
-        forget_rolled_back(saved, member, optimizer)
-        depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
-        if depends_on_length and member.position.unit is Unit.STEPS and state.is_world_process_zero:
-            warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=3)
-        self._order_data(member, dataloader)
-        if member.feed is not None:
-            self._data = TrainerData(trainer, member, self._hooks, ends_epochs=bool(self._num_epochs))
-            self._epochs = RunEpochs(trainer, member, self._hooks)
-            self._unused_pass = UnusedPass(trainer, dataloader, member.feed, self._hooks)
-            self._hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
-        else:
-            end_epochs_together(trainer, dataloader, member, self._hooks)
-        resumed_at = state.global_step
-        self._steps = RunSteps(trainer, member, has_epoch_limit=not self._num_epochs)
-        if self._steps.skips_steps:
-            self._missed_steps = MissedSteps(
-                trainer.callback_handler,
-                resumed_at,
-                member.data.gather,
-                self._hooks,
-                member.parameters.trainable.values(),
-            )
-        self._warnings = StepWarnings(trainer, member, self._missed_steps)
+        forget_rolled_back(saved_position(state), member, objects.get("optimizer"))
+        self._session = TrainerSession(trainer, member, dataloader, self._hooks, ends_epochs=bool(self._num_epochs))
+        self.member = member
+        self._wrap_step(dataloader)
+        _set_length(trainer, member, self._session.num_to_skip)
+        if self._session.epochs:
+            state.epoch = self._session.epochs.epoch
+        if state.global_step:
+            self._skip_missed_steps()
         self._console.begin(trainer, member.position.share_of_steps, member.position.num_run_steps)
-        self._last_step = LastStep(member)
-        self._hooks.override(trainer.callback_handler, "on_step_end", self._on_step_end)
-        # This follows `TrainerData`, so that it sees the loss of a divided step after its correction.
-        self._loss = RecentLoss(trainer, self._hooks)
-        self.clipping = TrainerClipping(trainer, member.learner, self._hooks)  # last, so that it sees empty batches
-        self._has_warned_of_schedule = self._has_warned_of_schedule or warn_if_stuck(scheduler, stacklevel=3)
+        if not self._has_warned_of_schedule:
+            self._has_warned_of_schedule = warn_if_stuck(objects.get("lr_scheduler"), stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
         self._outputs = Outputs.begin(trainer, member.learner.run_key)
 
-    def after_step(self, *, was_skipped: bool) -> None:
-        """Exchange pending updates with the syncer, before the script's callbacks see this step."""
-        member, state, control = self.member, self.trainer.state, self.trainer.control
-        if member is None or self._steps is None or member.has_ended:
-            return
-        self._num_steps += 1
-        if member.feed is not None:
-            self._check_patches()
-        self._num_tokens_seen = state.num_input_tokens_seen
-        is_last = control.should_training_stop and state.global_step >= state.max_steps
-        with self._saving_on_failure():
-            continues = member.record_step(loss=self._loss.step(), is_last=is_last, was_skipped=was_skipped)
-        saved_position(state).update(run_position(member))
-        if self._data is not None and self._epochs is not None:
-            self._data.after_step(control)
-            self._epochs.after_step()
-        self._steps.after_step(is_last=is_last or not (continues or member.stop_requested))
-        self._console.advance(member.position.share_of_steps, member.position.num_run_steps)
-        if not continues and not is_last:
-            _stop(self.trainer)
-        if not continues:
-            self._ending = member.shutdown.finish
-        elif is_last:
-            self._ending = member.end_loop
-        else:
-            member.evaluate(member.shutdown.evaluate)
-        if member.learner.take_save_wanted():
-            control.should_save = True
-        if member.stop_requested:
-            self._ending = self._ending or member.shutdown.drain
-            control.should_training_stop = control.should_save = True
-        if self._ending and self._warnings and self._last_step:
-            self._warnings.before_end()
-            if self._last_step.may_finish_first():
-                self._last_step.finish_first(partial(self._end_if_due, member, control))
+    def _wrap_step(self, dataloader: Any) -> None:
+        trainer, handler, wrap = self.trainer, self.trainer.callback_handler, self._hooks.override
+        wrap(trainer, "training_step", self._training_step)
+        wrap(handler, "on_step_end", self._on_step_end)
+        if self._session.data or may_run_out_unevenly(trainer, dataloader):
+            wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        if self._session.epochs:
+            wrap(handler, "on_epoch_begin", self._on_epoch_begin)
+            wrap(handler, "on_epoch_end", lambda original, args, state, control: control)
+        if self._session.missed_steps:
+            wrap(handler, "call_event", partial(_call_event, self._session.missed_steps))
 
-    def _on_step_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Surround the ``on_step_end`` of all callbacks."""
-        member, steps, step_warnings, last_step = self.member, self._steps, self._warnings, self._last_step
-        if member is None or steps is None or step_warnings is None or last_step is None:
-            return original(*args, **kwargs)
-        steps.prevent_stop()
-        with last_step.around_callbacks():
-            control = original(*args, **kwargs)
-        steps.skip_missed()
-        if self._missed_steps is not None:
-            self._missed_steps.after_step(self.trainer.state.global_step)
-        step_warnings.after_step()
-        self._end_if_due(member, control)
-        return control
+    # --------------------------------------------------------------------------------------- a step, in Trainer's order
 
-    def _end_if_due(self, member: Membership, control: TrainerControl) -> None:
-        """Finish or leave after the last step, so that Trainer's last evaluation and save see the global model."""
-        ending, self._ending = self._ending, None
-        if ending is None:
-            return
-        with self._saving_on_failure():
-            ending()
-        control.should_training_stop = True
-        if member.learner.take_save_wanted() or member.stop_requested:
-            control.should_save = True
-        if member.stop_requested:
-            member.shutdown.drain()
+    def _on_epoch_begin(self, original: Callable[..., Any], *_: Any) -> TrainerControl:
+        assert self._session.unused_pass is not None
+        self.trainer.control.should_epoch_stop = False
+        self._begin_epoch()
+        self._session.unused_pass.is_starting = True
+        return self.trainer.control
+
+    def _get_batch_samples(
+        self, original: Callable[..., Any], epoch_iterator: Any, num_batches: int, *args: Any, **kwargs: Any
+    ) -> Any:
+        session = self._session
+        if session.data is None or session.unused_pass is None:
+            batches = session.member.data.on_all_ranks(list(islice(epoch_iterator, num_batches)))
+            return original(iter(batches), num_batches, *args, **kwargs)
+        self._used_patches.add("get_batch_samples")
+        session.unused_pass.is_starting = False
+        with saving_on_failure(session.member, self._save):
+            batches, num_items = session.data.batches(original, num_batches, *args, **kwargs)
+        if not batches:  # The run has ended while `Membership.next_batch` waited for data.
+            self.trainer.control.should_training_stop = True
+        return batches, num_items
+
+    def _training_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        session = self._session
+        loss = session.data.training_step(original, *args, **kwargs) if session.data else original(*args, **kwargs)
+        session.loss.add_batch(loss)
+        session.clipping.after_backward()
+        return loss
 
     def after_micro_batch(self) -> None:
         """Abandon a long step if the learner is being preempted."""
         if self.member is not None and self.member.shutdown.abandons_step():
-            self.trainer.state.num_input_tokens_seen = self._num_tokens_seen
-            self._exit_preempted(self.member, after=None)
+            self.trainer.state.num_input_tokens_seen = self._session.num_tokens_seen
+            self._exit_preempted()
+
+    def before_optimizer_step(self, model: Any) -> None:
+        """Clip the gradients as for the combined batch of all learners."""
+        if self.member is not None:
+            self._session.clipping.clip(model.parameters())
+
+    def _on_step_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Surround the event, which calls ``DefaultFlowCallback``, :meth:`after_step` and the script's callbacks."""
+        session, state = self._session, self.trainer.state
+        if not session.member.position.has_fixed_steps:  # Trainer must not stop at an estimate.
+            state.max_steps = max(state.max_steps, state.global_step + 1)
+        with session.last_step.around_callbacks():
+            control = original(*args, **kwargs)
+        self._skip_missed_steps()
+        if session.missed_steps:
+            session.missed_steps.after_step(state.global_step)
+        session.warnings.after_step()
+        self._carry_out(control)
+        return control
+
+    def after_step(self, *, was_skipped: bool) -> None:
+        """Exchange pending updates with the syncer, and decide whether this step is the last."""
+        member, state, control = self.member, self.trainer.state, self.trainer.control
+        if member is None or member.has_ended:
+            return
+        session = self._session
+        session.num_steps += 1
+        session.num_tokens_seen = state.num_input_tokens_seen
+        if session.data:
+            self._check_patches()
+        is_own_last = control.should_training_stop and state.global_step >= state.max_steps
+        with saving_on_failure(member, self._save):
+            session.has_work = member.record_step(
+                loss=session.loss.step(), is_last=is_own_last, was_skipped=was_skipped
+            )
+        self._show_progress(is_last=is_own_last or not (session.has_work or member.stop_requested))
+
+        if is_own_last:
+            self._decision = Decision.FINISH
+        elif not session.has_work:
+            self._decision = Decision.FINISH
+            _request_last_results(self.trainer)
+        else:
+            member.evaluate(member.shutdown.evaluate)
+            self._decision = Decision.DRAIN if member.stop_requested else Decision.CONTINUE
+
+        if member.learner.take_save_wanted() or member.stop_requested:
+            control.should_save = True
+        if self._decision is not Decision.CONTINUE:
+            control.should_training_stop = True
+            session.warnings.before_end()
+            if session.last_step.may_finish_first():
+                session.last_step.finish_first(partial(self._carry_out, control))
+
+    def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""
+        self._used_patches.add("_maybe_log_save_evaluate")
+        member, call = self.member, partial(original, *args, **kwargs)
+        if member is None:
+            call()
+            return
+        is_due = True
+        while is_due:
+            if member.stop_requested and member.has_ended:  # the learner is about to exit
+                self.trainer.control.should_evaluate = False
+            try:
+                self._evaluations.log_save_evaluate(member, call)
+            except EvaluationAborted:
+                self._exit_preempted()
+            is_due = self._end_epoch()
+        if not self.trainer.control.should_training_stop:
+            self._begin_epoch()
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
         if self.member is not None and self.member.shutdown.abandons_evaluation():
             if self._evaluations.is_swapped:
                 raise EvaluationAborted
-            self._exit_preempted(self.member, after=None)
+            self._exit_preempted()
+
+    # ---------------------------------------------------------------------------------------------- the end of training
+
+    def _after_loop(self) -> None:
+        """Decide how to end if Trainer has left its loop for a reason of its own. Idempotent."""
+        member, control = self._session.member, self.trainer.control
+        if member.stop_requested:
+            self._decision = Decision.DRAIN
+        elif not member.has_ended:
+            self._session.warnings.before_end()
+            self._decision = Decision.LEAVE if control.should_training_stop else Decision.FINISH
+        self._carry_out(TrainerControl())  # Trainer acts on no further request.
+
+    def _carry_out(self, control: TrainerControl) -> None:
+        """Act on the decision, once. This precedes Trainer's last evaluation and save, which need the global model."""
+        member = self._session.member
+        decision, self._decision = self._decision, Decision.CONTINUE
+        if decision is Decision.CONTINUE:
+            return
+        if decision is Decision.FINISH:
+            finish = member.end_loop if self._session.has_work else member.shutdown.finish
+            with saving_on_failure(member, self._save):
+                finish()
+        elif decision is Decision.LEAVE:
+            member.shutdown.leave("training ended early at this learner", is_early_stop=True)
+            best = self.trainer.state.best_model_checkpoint if self.trainer.args.load_best_model_at_end else None
+            keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
+            warnings.warn(
+                f"training ended early at this learner. Its model {keeps}. The global model "
+                "is written to `model` in the run directory when the run ends; use `hf-diloco export` to get it "
+                "earlier.",
+                DiLoCoWarning,
+                stacklevel=5,
+            )
+        if member.stop_requested:  # A preemption also interrupts the wait for the final model.
+            member.shutdown.drain()
+        control.should_training_stop = True
+        if member.learner.take_save_wanted() or member.stop_requested:
+            control.should_save = True
+
+    def end(self) -> None:
+        """Leave the run and allow results to be copied to the shared ``output_dir``. If preempted, exit instead."""
+        member = self.member
+        if member is None:
+            return
+        self._after_loop()
+        if member.holds_global:
+            self._console.complete()
+        has_loaded_best = self._session.has_loaded_best
+        member.shutdown.keep_global(self.trainer.state.best_model_checkpoint if has_loaded_best else None)
+        if member.stop_requested:
+            self._exit_preempted(after=self._callback())
+        score = self._evaluations.best_score if has_loaded_best else None
+        is_global = score is not None if has_loaded_best else member.holds_global
+        self._outputs.end(
+            is_global=member.holds_global,
+            uploads=member.learner.uploads,
+            step=member.learner.global_step,
+            best_score=score,
+            num_steps=self._session.num_steps,
+        )
+        self.close()
+        self._ended_with_global = is_global
+
+    def _exit_preempted(self, *, after: TrainerCallback | None = None) -> NoReturn:
+        """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
+
+        def close() -> None:
+            self.close()
+            end_training(self.trainer, after=after)
+
+        self._session.member.shutdown.exit(self._save, close)
+
+    def close(self) -> None:
+        """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
+        self._hooks.close()
+        if self.member is not None:
+            self.member = None
+            del self._session
+
+    # ---------------------------------------------------------------------------------- what the script's callbacks see
+
+    def _show_progress(self, *, is_last: bool) -> None:
+        session, member, state = self._session, self._session.member, self.trainer.state
+        saved_position(state).update(run_position(member))
+        if session.data and session.data.after_step():
+            self.trainer.control.should_epoch_stop = True
+        if session.epochs:
+            state.epoch = session.epochs.after_step(state.epoch or 0)
+        state.max_steps = max_steps(member, state, session.num_to_skip, is_last=is_last)
+        self._console.advance(member.position.share_of_steps, member.position.num_run_steps)
+
+    def _skip_missed_steps(self) -> None:
+        session, trainer, state = self._session, self.trainer, self.trainer.state
+        if not session.num_to_skip:
+            return
+        session.num_skipped, session.num_to_skip = session.num_to_skip, 0
+        state.global_step += session.num_skipped
+        state.max_steps = max(state.max_steps, state.global_step)
+        # Trainer divides its sums of losses by the steps since these two.
+        trainer._globalstep_last_logged += session.num_skipped
+        if hasattr(trainer, "_initial_global_step"):
+            trainer._initial_global_step += session.num_skipped
+
+    def _begin_epoch(self) -> None:
+        epochs = self._session.epochs
+        if epochs and not epochs.is_open:
+            epochs.is_open = True
+            restarts_loop = self.trainer.control.should_epoch_stop  # the event resets it
+            self._send("on_epoch_begin")
+            self.trainer.control.should_epoch_stop = restarts_loop
+
+    def _end_epoch(self) -> bool:
+        """Send the next ``on_epoch_end`` of the run, and return whether one was due."""
+        epochs, state, control = self._session.epochs, self.trainer.state, self.trainer.control
+        if epochs is None or (epoch := epochs.next_end(state.epoch or 0, control.should_training_stop)) is None:
+            return False
+        self._begin_epoch()
+        state.epoch = float(epoch)
+        epochs.num_ended = int(epoch)
+        epochs.is_open = False
+        self._send("on_epoch_end")
+        return True
+
+    def _send(self, event: str) -> None:
+        trainer, handler = self.trainer, self.trainer.callback_handler
+        trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)
 
     def extend_logs(self, logs: dict[str, Any]) -> None:
         """Add the run's metrics to training logs, and ``eval_of_global_model`` to evaluation logs."""
@@ -287,82 +412,42 @@ class TrainerAdapter:
             if is_global is not None:
                 added = {OF_GLOBAL_MODEL: int(is_global)}
         elif member is not None:
-            self._loss.put_logged(logs.get("loss"))
+            self._session.loss.put_logged(logs.get("loss"))
             added = member.learner.metrics()
             if logs.get("learning_rate"):
                 added["learning_rate"] = logs["learning_rate"] * member.learner.schedule.rate_factor
-            if "train_loss" in logs and self._steps is not None:
-                added["train_loss"] = self._steps.mean_loss(logs["train_loss"])
+            if "train_loss" in logs and self._session.num_skipped and not hasattr(self.trainer, "_initial_global_step"):
+                # Older versions of Trainer divide the sum of the losses by all of `global_step`.
+                num_steps = state.global_step - self._session.num_skipped
+                added["train_loss"] = logs["train_loss"] * state.global_step / num_steps
         logs.update(added)
         if state.log_history and state.log_history[-1].get("step") == state.global_step:
             state.log_history[-1].update(added)  # Trainer has already copied the logs
 
-    def end(self) -> None:
-        """Leave the run and allow results to be copied to the shared ``output_dir``. If preempted, exit instead."""
-        member = self.member
-        if member is None:
-            return
-        self._end_loop(member)
-        if member.holds_global:
-            self._console.complete()
-        member.shutdown.keep_global(self.trainer.state.best_model_checkpoint if self._has_loaded_best else None)
-        if member.stop_requested:
-            self._exit_preempted(member, after=self._callback())
-        assert self._outputs is not None
-        score = self._evaluations.best_score if self._has_loaded_best else None
-        is_global = score is not None if self._has_loaded_best else member.holds_global
-        self._outputs.end(
-            is_global=member.holds_global,
-            uploads=member.learner.uploads,
-            step=member.learner.global_step,
-            best_score=score,
-            num_steps=self._num_steps,
-        )
-        self.close()
-        self._ended_with_global = is_global
-
-    def close(self) -> None:
-        """Disconnect and remove the overrides installed for the current ``train()`` call. Idempotent."""
-        self._hooks.close()
-        self.member = self._epochs = self._data = self._unused_pass = None
-        self._steps = self._missed_steps = self._last_step = self._warnings = self._ending = None
+    # ------------------------------------------------------------------------------ set-up, evaluations and checkpoints
 
     def _check_patches(self) -> None:
         """Raise ``UnsupportedError`` if Trainer has bypassed a method that supplies its batches or ends its epochs."""
         for name, first_step in _ESSENTIAL_PATCHES.items():
-            if self._num_steps == first_step and name not in self._used_patches:
+            if self._session.num_steps == first_step and name not in self._used_patches:
                 raise UnsupportedError(
                     f"This Trainer does not call {name}, so its data cannot be distributed. If it uses the standard "
                     f"training loop, run `pip install transformers=={TESTED_VERSIONS['transformers']}`. Otherwise, "
                     "set HF_DILOCO_DISTRIBUTE_DATA=0, and give each learner its own data."
                 )
 
-    def _prepare_arguments(self) -> None:
-        trainer = self.trainer
-        if trainer.model is not None:
-            check_parallel_sizes(trainer.model)
-        check_sequence_parallelism(trainer, is_distributed=self._distributes)
-        use_learner_directory(trainer.args, self._plugin.learner_id)
-        separate_trackers(trainer, self._plugin.learner_id)
-        link_user_files(trainer.args)
-        apply_epochs(trainer, self._plugin.epochs)
-        if getattr(trainer, "is_distributed_loading_by_transformers", False):
-            trainer.args.save_only_model = True  # Trainer cannot save its optimizer, and preemption needs a checkpoint
-
     def _set_initial_training_values(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._prepare_arguments()  # the script may have changed them
+        prepare_arguments(self.trainer, self._plugin, distributes=self._distributes)  # the script may have changed them
         values = original(*args, **kwargs)
         self._num_epochs = values[0] if self._distributes else 0
         return (UnboundedEpochs(values[0]), *values[1:]) if self._distributes else values
 
-    def _get_batch_samples(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._used_patches.add("get_batch_samples")
-        with self._saving_on_failure():
-            return original(*args, **kwargs)
-
-    def _saving_on_failure(self) -> AbstractContextManager[None]:
-        assert self.member is not None
-        return saving_on_failure(self.member, self._save)
+    def _evaluate_for_syncer(self) -> tuple[float, float] | None:
+        requests = dict(vars(self.trainer.control))
+        try:
+            return self._evaluations.evaluate_for_syncer(self._session.member)
+        finally:
+            vars(self.trainer.control).update(requests)
 
     def _save(self) -> str:
         """Save a checkpoint of the current step, unless Trainer has done so, and return its path."""
@@ -372,80 +457,25 @@ class TrainerAdapter:
         return f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}"
 
     def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        self._evaluations.before_save()
         if self.member is not None:
             saved_position(self.trainer.state).update(checkpoint_position(self.member))
-        original(*args, **kwargs)
+        self._evaluations.save_checkpoint(partial(original, *args, **kwargs))
 
     def _load_from_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if not is_split_at_load(self.trainer.model):
             original(*args, **kwargs)
         load_all(self.trainer, args[0] if args else kwargs["resume_from_checkpoint"])  # a new run starts from it
 
-    def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        self._used_patches.add("_maybe_log_save_evaluate")
-        member, call = self.member, partial(original, *args, **kwargs)
-        if member is None:
-            call()
-            return
-        try:
-            self._evaluations.log_save_evaluate(member, call)
-            for _ in self._epochs.ends() if self._epochs else ():
-                self._evaluations.log_save_evaluate(member, call)
-        except EvaluationAborted:
-            self._exit_preempted(member, after=None)
-
     def _load_best_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         if self.member is not None:
-            self._end_loop(self.member)  # the unmerged steps are in the model that is about to be replaced
+            self._after_loop()  # the unmerged steps are in the model that is about to be replaced
             if self.member.stop_requested:
                 return
+            self._session.has_loaded_best = True
         if not is_split_at_load(self.trainer.model):
             original(*args, **kwargs)
         load_all(self.trainer, str(self.trainer.state.best_model_checkpoint))
-        self._has_loaded_best = True
-
-    def _end_loop(self, member: Membership) -> None:
-        """Send the remaining local progress to the syncer after Trainer's last optimizer step. Idempotent."""
-        trainer = self.trainer
-        is_training = not (member.stop_requested or member.has_ended)
-        if is_training and self._warnings:
-            self._warnings.before_end()
-        if is_training and trainer.control.should_training_stop:
-            member.shutdown.leave("training ended early at this learner", is_early_stop=True)
-            best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
-            keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
-            warnings.warn(
-                f"training ended early at this learner. Its model {keeps}. The global model "
-                "is written to `model` in the run directory when the run ends; use `hf-diloco export` to get it "
-                "earlier.",
-                DiLoCoWarning,
-                stacklevel=4,
-            )
-        elif is_training:  # the data ran out
-            with self._saving_on_failure():
-                member.end_loop()
-        if member.stop_requested:
-            member.shutdown.drain()
-
-    def _order_data(self, member: Membership, dataloader: Any) -> None:
-        """Give this learner its own shuffling seed if the data is not distributed. The seed is preserved on resume."""
-        args, state = self.trainer.args, self.trainer.state
-        saved = saved_position(state)
-        if state.global_step == 0:
-            saved["from_step"] = member.learner.global_step
-        if member.feed is None:  # Trainer has already read args.data_seed
-            assert self._plugin.learner_id is not None
-            seed = args.seed if args.data_seed is None else args.data_seed
-            reseed(dataloader, data_seed(seed, self._plugin.learner_id, saved.get("from_step", 0)))
-
-    def _exit_preempted(self, member: Membership, *, after: TrainerCallback | None) -> NoReturn:
-        """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
-
-        def close() -> None:
-            self.close()
-            end_training(self.trainer, after=after)
-
-        member.shutdown.exit(self._save, close)
 
 
 def put_first(trainer: Trainer, callback: TrainerCallback) -> None:
@@ -474,19 +504,47 @@ def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
         handler.callbacks = callbacks
 
 
-def _warn_of_moving_reference(trainer: Trainer) -> None:
-    if getattr(trainer.args, "sync_ref_model", False) and trainer.args.process_index == 0:
-        logger.warning(
-            "With sync_ref_model=True, each learner moves its own reference model, which is neither shared nor saved. "
-            "A learner that restarts or joins late begins with the original one, and so trains toward a different "
-            "objective. To avoid that, set sync_ref_model=False."
-        )
+def _set_length(trainer: Any, member: Membership, num_to_skip: int) -> None:
+    state = trainer.state
+    if member.position.has_fixed_steps:
+        # A checkpoint can be newer than the run's last merge. The steps in between are repeated.
+        state.max_steps += max(state.global_step - member.learner.global_step, 0)
+        return
+    state.max_steps = steps_in_whole_run(member)
+    if member.position.has_script_length:
+        # Intervals that are given as fractions refer to the whole run, also for a learner that joins late.
+        state.compute_steps(trainer.args, state.max_steps)
+    state.max_steps = max_steps(member, state, num_to_skip)
 
 
-def _stop(trainer: Trainer) -> None:
-    """Stop training at this step, and request the evaluation and checkpoint that Trainer runs at its last step."""
+def _call_event(
+    missed: MissedSteps, original: Callable[..., Any], event: str, args: Any, state: Any, control: Any, **kwargs: Any
+) -> Any:
+    """Send an event to one callback at a time, each with the count that ``missed`` chooses for it."""
+    if missed.is_done:
+        return original(event, args, state, control, **kwargs)
+
+    def send(callback: TrainerCallback, count: int, *, may_stop: bool = True) -> None:
+        nonlocal control
+        single: Any = copy.copy(missed.handler)
+        single.callbacks = [callback]
+        own_count, was_stopping = state.global_step, control.should_training_stop
+        state.global_step = count
+        try:
+            control = type(single).call_event(single, event, args, state, control, **kwargs)
+        finally:
+            state.global_step = own_count
+        if not may_stop:
+            control.should_training_stop = was_stopping
+
+    for callback in missed.handler.callbacks:
+        missed.deliver(callback, event, state, partial(send, callback))
+    return control
+
+
+def _request_last_results(trainer: Trainer) -> None:
+    """Request the evaluation and checkpoint that Trainer runs at its last step."""
     args = trainer.args
-    trainer.control.should_training_stop = True
     if args.eval_strategy == IntervalStrategy.STEPS and args.eval_delay <= trainer.state.global_step:
         trainer.control.should_evaluate = True
     if args.save_strategy == SaveStrategy.STEPS:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Mapping
-from itertools import islice
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils.memory import should_reduce_batch_size
-from transformers import Trainer, TrainerControl
+from transformers import Trainer
 
 from hf_diloco.data.partition.iterables import selects_by_content
 from hf_diloco.data.sources.inspection import source_of
@@ -24,7 +23,6 @@ from hf_diloco.integrations.shared.position import resumed
 from hf_diloco.integrations.trainer.accumulation import DividedLoss
 from hf_diloco.integrations.trainer.checkpoints import saved_position
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
-from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import BatchCounter, Schedule
 
 
@@ -47,16 +45,10 @@ def trainer_source(trainer: Trainer, dataloader: Any, group: dist.ProcessGroup |
     return resumed(source, saved, num_epochs)
 
 
-def end_epochs_together(trainer: Trainer, dataloader: Any, member: Membership, hooks: Hooks) -> None:
-    """Stop all ranks when the first runs out, if they read a partition by content without leases."""
-
-    def get_batch_samples(original: Callable[..., Any], iterator: Any, count: int, *args: Any, **kwargs: Any) -> Any:
-        batches = member.data.on_all_ranks(list(islice(iterator, count)))
-        return original(iter(batches), count, *args, **kwargs)
-
+def may_run_out_unevenly(trainer: Trainer, dataloader: Any) -> bool:
+    """Return whether the ranks each read a partition by content, which gives them different numbers of batches."""
     is_read_by_each = trainer.args.world_size > 1 and not isinstance(dataloader, DataLoaderDispatcher)
-    if is_read_by_each and selects_by_content(getattr(dataloader, "dataset", dataloader)):
-        hooks.override(trainer, "get_batch_samples", get_batch_samples)
+    return is_read_by_each and selects_by_content(getattr(dataloader, "dataset", dataloader))
 
 
 class UnboundedEpochs(int):
@@ -105,39 +97,33 @@ class TrainerData:
         self._loss = DividedLoss(trainer, hooks) if member.learner.has_recipe else None
         self._num_taken_steps = trainer.state.global_step
         self._first_accumulation = trainer.args.gradient_accumulation_steps
-        hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
-        hooks.override(trainer, "training_step", self._training_step)
 
-    def after_step(self, control: TrainerControl) -> None:
-        """Update the Trainer's epoch loop based on how much data the run has consumed."""
-        feed = self._feed
+    def after_step(self) -> bool:
+        """Return whether Trainer must begin a new epoch, so that it still ends each with a short step."""
         self._num_taken_steps += 1
-        if feed.next_epoch > self._epoch:  # so that Trainer still ends epochs with a short step and calls set_epoch
-            self._epoch = feed.next_epoch
-            control.should_epoch_stop = control.should_epoch_stop or self._ends_epochs
+        previous, self._epoch = self._epoch, max(self._epoch, self._feed.next_epoch)
+        return self._ends_epochs and self._epoch > previous
 
     def _schedule(self) -> Schedule:
         schedule, position = self._member.learner.schedule, self._member.position
-        if self._ends_epochs or position.unit is Unit.TOKENS:
+        if self._ends_epochs or not position.has_script_length:
             return schedule
         # After `add_callback`, Trainer's epoch loop keeps its limit, so its steps are counted like those of any loop.
         budget = StepBudget(self._num_own_steps, self._num_taken_steps)
         return schedule._replace(batch_share=min(budget.share_with_reserve(schedule, position.share), 1.0))
 
-    def _get_batch_samples(
-        self, original: Callable[..., Any], epoch_iterator: Any, num_batches: int, *args: Any, **kwargs: Any
-    ) -> tuple[list[Any], Any]:
+    def batches(self, original: Callable[..., Any], num_batches: int, *args: Any, **kwargs: Any) -> Any:
+        """Call ``get_batch_samples`` on the assigned batches. There are none if the run has no data left."""
         inputs: list[Any] = []
         schedule = self._schedule()
         num_wanted = num_batches
         accumulation = self._trainer.args.gradient_accumulation_steps
-        if self._member.position.unit is Unit.RECIPE_STEPS:
+        if self._member.position.counts_recipe_steps:
             self._feed.step_growth = accumulation / self._first_accumulation
         if schedule.batch_share < 1:
             num_wanted = min(self._batch_counter.take(schedule, accumulation), num_batches)
         while len(inputs) < num_wanted and not (inputs and self._feed.is_at_break):
             if (batch := self._member.next_batch()) is None:
-                self._trainer.control.should_training_stop = True
                 return [], None
             inputs.append(own_part(self._trainer, batch.inputs))
         inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
@@ -147,7 +133,8 @@ class TrainerData:
         # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.
         return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
 
-    def _training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+    def training_step(self, original: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Train on a batch unless it is padding, and return its part of the loss to log."""
         self._trainer.current_gradient_accumulation_steps = self._num_batches
         if isinstance(inputs, _NoBatch):
             return torch.zeros((), device=self._trainer.args.device)

@@ -18,13 +18,12 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingArguments
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.scores import current_score, finite
 from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint, keeps_best, with_metric
 from hf_diloco.integrations.trainer.checkpoints import keep_best
@@ -46,21 +45,16 @@ class Evaluations:
     def __init__(self, trainer: Trainer) -> None:
         self.is_running = False
         self.is_swapped = False  # the model holds the global parameters for one evaluation
-        self._reference = weakref.ref(trainer)
+        self._trainer: Trainer = weakref.proxy(trainer)
+        self._unchanged_swap = contextlib.ExitStack()  # holds a global model that was already evaluated
         self._on_metrics: Callable[[Mapping[str, Any]], None] | None = None  # set for Trainer's periodic evaluations
-        self.reset()
-        Override(trainer, "evaluate", self._evaluate)
-        Override(trainer, "_save_checkpoint", self._save_checkpoint)
+        self.reset(trainer)
 
-    @property
-    def _trainer(self) -> Trainer:
-        return cast(Trainer, self._reference())
-
-    def reset(self) -> None:
+    def reset(self, trainer: Trainer) -> None:
         """Reset the best-model tracking for a new ``train()`` call."""
         self._is_best_global = True  # a checkpoint's best model was chosen by the same rule
         self.last_saved: tuple[int, float | None] = -1, None  # the step and best metric of the last checkpoint
-        self._best = BestCheckpoint(self._trainer)
+        self._best = BestCheckpoint(trainer)
         self._latest: Score | None = None
         # Trainer's step and best metric when it took that evaluation.
         self._before_latest: tuple[int, float | None] = -1, None
@@ -88,8 +82,6 @@ class Evaluations:
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:
         """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""
         trainer = self._trainer
-        if member.stop_requested and member.has_ended:  # the learner is about to exit
-            trainer.control.should_evaluate = False
         evaluates, best = trainer.control.should_evaluate, self._best.score
         self._on_metrics = partial(self._record, member) if evaluates else None
         try:
@@ -140,17 +132,16 @@ class Evaluations:
                 stack.enter_context(self._swapped())
                 if not member.has_new_merges():  # the same model cannot improve
                     stack.enter_context(_without_early_stopping(trainer))
-                    stack.callback(Override(trainer, "_save_checkpoint", partial(self._save_local, stack)).remove)
+                    self._unchanged_swap = stack
             original()
         if trainer.state.best_metric != best and _is_best_saved(trainer.state):
             self._is_best_global = is_global
 
-    def _save_local(self, swap: contextlib.ExitStack, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def before_save(self) -> None:
         """Swap the local parameters back before a save. During an outage, they are the only copy of the new steps."""
         state = self._trainer.state
         if state.best_global_step != state.global_step:  # the best checkpoint must hold the model that was evaluated
-            swap.close()
-        original(*args, **kwargs)
+            self._unchanged_swap.close()
 
     def evaluate_for_syncer(self, member: Membership) -> tuple[float, float] | None:
         """Evaluate the global model for ``--eval-every``, and save it if it is the best so far.
@@ -161,14 +152,11 @@ class Evaluations:
         trainer = self._trainer
         if trainer.eval_dataset is None:
             return None
-        control = dict(vars(trainer.control))
         try:
             with self._swapped(), _without_early_stopping(trainer):
                 metrics = trainer.evaluate(metric_key_prefix=_PREFIX)
         except EvaluationAborted:
             return None
-        finally:
-            vars(trainer.control).update(control)
         if (loss := self._mean_loss(metrics, _PREFIX)) is None:
             return None
         name = (trainer.args.metric_for_best_model or "loss").removeprefix("eval_")
@@ -186,7 +174,8 @@ class Evaluations:
         finally:
             self.is_swapped = False
 
-    def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call ``Trainer.evaluate``, and record the result of a periodic evaluation."""
         was_running = self.is_running  # with several evaluation sets, Trainer calls itself
         self.is_running = True
         try:
@@ -199,14 +188,14 @@ class Evaluations:
             self._on_metrics(metrics or {})
         return metrics
 
-    def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def save_checkpoint(self, save: Callable[[], None]) -> None:
         """Save a checkpoint, unless it would overwrite the best checkpoint with a worse model from the same step."""
         state = self._trainer.state
         saved = state.global_step, state.best_metric
         is_best_step = keeps_best(self._trainer.args) and state.best_global_step == state.global_step
         if not (is_best_step and saved == self.last_saved):
             with self._best.saving(self._improved()):
-                original(*args, **kwargs)
+                save()
             self.last_saved = saved
 
     def _improved(self) -> Score | None:

@@ -29,7 +29,6 @@ from typing import Any
 import msgspec
 from transformers import Trainer
 
-from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.results import (
     WEIGHT_KEYS,
     Priority,
@@ -58,9 +57,6 @@ class HubUpload:
         self._pushes = False  # the script's own value of args.push_to_hub, during training
         self._upload: contextlib.ExitStack | None = None  # from the start of a claimed upload until it saves the model
         self.begin()
-        Override(trainer, "save_model", self._save_model)
-        Override(trainer, "push_to_hub", self._push_to_hub)
-        Override(trainer, "create_model_card", self._create_model_card)
 
     def begin(self) -> None:
         """Suspend uploads during training, because checkpoints contain local parameters."""
@@ -76,14 +72,14 @@ class HubUpload:
         self._is_chosen = has_finished and is_chosen
         self._args.push_to_hub, self._pushes = self._pushes, False
 
-    def _save_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        returned = original(*args, **kwargs)
-        if self._upload is not None and not args and kwargs.get("output_dir") is None:
+    def after_save(self) -> None:
+        """Put the best weights into the model that an upload has just saved to ``output_dir``."""
+        if self._upload is not None:
             self._upload.enter_context(self._best_weights())
             self._upload = None
-        return returned
 
-    def _push_to_hub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def push_to_hub(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Upload the model if that is this learner's task, and otherwise only save it."""
         is_ranked = self._args.load_best_model_at_end and is_assigned(self._own)
         if is_ranked:  # saved before the claim, so that a learner that claims later finds this model
             self._trainer.save_model(_internal_call=True)
@@ -142,7 +138,8 @@ class HubUpload:
                     adopt_weights(self._own / directory, self._own.parent / directory, self._result)
             yield
 
-    def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Write the card that the script would write without hf-diloco."""
         if not args and "model_name" in inspect.signature(original).parameters:
             kwargs["model_name"] = kwargs.get("model_name") or self._own.parent.name
         state = self._trainer.state

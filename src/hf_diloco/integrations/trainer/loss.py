@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 from torch import Tensor
 from transformers import Trainer
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.late_loss import LateLoss
-from hf_diloco.integrations.shared.overrides import Hooks
 
 _WINDOW_STEPS = 10
 
@@ -18,14 +14,13 @@ _WINDOW_STEPS = 10
 class RecentLoss(LateLoss):
     """Holds the latest logged loss, or the mean loss of the last few steps if Trainer logs infrequently."""
 
-    def __init__(self, trainer: Trainer, hooks: Hooks) -> None:
+    def __init__(self, trainer: Trainer) -> None:
         super().__init__()
         self._sum: Tensor | float = 0.0
         self._num_steps = 0
         self._sum_since_log: Tensor | float = 0.0
         logs_by_steps = trainer.args.logging_strategy == IntervalStrategy.STEPS
         self._logs_often = logs_by_steps and trainer.state.logging_steps <= _WINDOW_STEPS
-        hooks.override(trainer, "training_step", self._training_step)
 
     def put_logged(self, loss: object) -> None:
         """Record a loss that Trainer has logged, unless the loss of one of its batches was NaN or infinite.
@@ -46,10 +41,9 @@ class RecentLoss(LateLoss):
             self._num_steps = 0
         return self.get()
 
-    def _training_step(self, original: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
-        loss = original(*args, **kwargs)
+    def add_batch(self, loss: Tensor) -> None:
+        """Record a batch's part of the loss of its step."""
         value = loss.detach().float()
         self._sum_since_log = self._sum_since_log + value
         if not self._logs_often:
             self._sum = self._sum + value
-        return loss

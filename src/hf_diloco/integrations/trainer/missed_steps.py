@@ -11,16 +11,13 @@ process keeps parameters frozen that the run trains.
 
 from __future__ import annotations
 
-import copy
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Set
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Collection, Mapping, Set
 from typing import Any
 
 import torch
 from torch import Tensor
-from transformers import TrainerCallback, TrainerControl, TrainerState
+from transformers import TrainerCallback, TrainerState
 from transformers.trainer_callback import CallbackHandler
 
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -82,7 +79,6 @@ class MissedSteps:
         handler: Trainer's callback handler.
         resumed_at: Trainer's count before the skipped steps.
         gather: A function that returns the values of all ranks. Rank 0 may be the only one to compare the count.
-        hooks: Receives the override of the handler.
         trained: The parameters that the run trains.
     """
 
@@ -91,11 +87,10 @@ class MissedSteps:
         handler: CallbackHandler,
         resumed_at: int,
         gather: Callable[[Any], list[Any]],
-        hooks: Hooks,
         trained: Collection[Tensor],
     ) -> None:
         self.is_done = False
-        self._handler = handler
+        self.handler = handler
         self._resumed_at = resumed_at
         self._gather = gather
         self._trained = trained
@@ -103,7 +98,6 @@ class MissedSteps:
         self._catch_ups: dict[_Key, CatchUp] = {}
         self._comparisons: defaultdict[_Key, Comparisons] = defaultdict(Comparisons)
         self._has_begun = False
-        hooks.override(handler, "call_event", self._call_event)
 
     @property
     def doubtful_callbacks(self) -> list[str]:
@@ -126,54 +120,33 @@ class MissedSteps:
     def _begin(self, step: int) -> None:
         self._has_begun = True
         counts: Counter[str] = Counter()
-        for callback in filter(acts_on_steps, self._handler.callbacks):
+        for callback in filter(acts_on_steps, self.handler.callbacks):
             name = type(callback).__name__
             self._keys[id(callback)] = name, counts[name]
             counts[name] += 1
         for keys in self._gather(list(self._keys.values())):
             self._catch_ups.update({key: CatchUp(step, self._resumed_at) for key in keys})
 
-    def _call_event(
-        self, original: Callable[..., Any], event: str, args: Any, state: TrainerState, control: Any, **kwargs: Any
-    ) -> Any:
-        if self.is_done or event not in STEP_EVENTS:
-            return original(event, args, state, control, **kwargs)
-        if not self._has_begun:
+    def deliver(self, callback: TrainerCallback, event: str, state: TrainerState, send: Callable[..., None]) -> None:
+        """Call ``send`` with the count that a callback sees in an event, and with whether it ``may_stop`` training."""
+        if event in STEP_EVENTS and not self._has_begun:
             self._begin(state.global_step)
-        for callback in self._handler.callbacks:
-            single: Any = copy.copy(self._handler)
-            single.callbacks = [callback]
-            call = partial(type(single).call_event, single, event, args, state, control, **kwargs)
-            with self._own_count(callback, event, state, control):
-                control = _call_with_watched_step(call, state)
-        return control
-
-    @contextmanager
-    def _own_count(
-        self, callback: TrainerCallback, event: str, state: TrainerState, control: TrainerControl
-    ) -> Iterator[None]:
-        key = self._keys.get(id(callback))
+        key = self._keys.get(id(callback)) if event in STEP_EVENTS else None
         # Callbacks recognize the last step by its count.
         if key is None or self._catch_ups[key].is_done or state.global_step >= state.max_steps:
-            yield
+            send(state.global_step)
             return
         catch_up, comparisons = self._catch_ups[key], self._comparisons[key]
-        trainer_step, was_stopping = state.global_step, control.should_training_stop
         num_ended = int(event == "on_step_end")
         count = catch_up.step + num_ended
         is_watched = event == "on_step_begin" or not all(parameter.requires_grad for parameter in self._trained)
         asked = Comparisons()
         # A callback is most likely to store the count of the step that it has waited for, so that is a plain integer.
-        state.global_step = (
-            WatchedStep(count, catch_up.step, asked) if is_watched and not catch_up.is_awaited else count
-        )
-        try:
-            yield
-        finally:
-            state.global_step = trainer_step
-        if catch_up.is_awaited:
-            # The run has continued beyond this step, for example because the user has resumed it after such a stop.
-            control.should_training_stop = was_stopping
+        if is_watched and not catch_up.is_awaited:
+            _send_watched(send, WatchedStep(count, catch_up.step, asked))
+        else:
+            # The run has continued beyond an awaited step, for example because the user has resumed it after a stop.
+            send(count, may_stop=not catch_up.is_awaited)
         if asked.is_incomplete:
             asked.equal.update(step - num_ended for step in _listed_steps(callback))
         comparisons.equal |= asked.equal
@@ -181,19 +154,16 @@ class MissedSteps:
         comparisons.is_incomplete |= asked.is_incomplete or (not is_watched and _has_own_code(callback, event))
 
 
-def _call_with_watched_step(call: Callable[[], Any], state: TrainerState) -> Any:
+def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:
     """Send an event, and send it again with a plain integer if a library such as msgspec rejects the count's type."""
-    if not isinstance(state.global_step, WatchedStep):
-        return call()
     with Hooks() as hooks:
         hooks.override(torch, "save", save_plain_steps)
         try:
-            return call()
+            return send(count)
         except Exception as error:
             if WatchedStep.__name__ not in str(error):
                 raise
-    state.global_step = int(state.global_step)
-    return call()
+    return send(int(count))
 
 
 def _listed_steps(callback: TrainerCallback) -> list[int]:

@@ -40,9 +40,11 @@ class Outputs:
     def __init__(self, trainer: Trainer) -> None:
         self._args = trainer.args
         self._guard: SaveGuard | None = None
-        Override(trainer, "save_model", self._save_model)
         self._hub = HubUpload(trainer)
-        for name in ("create_model_card", "save_state", "save_metrics"):
+        Override(trainer, "save_model", self._save_model)
+        Override(trainer, "push_to_hub", self._hub.push_to_hub)
+        Override(trainer, "create_model_card", self._create_model_card)
+        for name in ("save_state", "save_metrics"):
             Override(trainer, name, self._then_publish)
 
     @classmethod
@@ -128,7 +130,13 @@ class Outputs:
             is_default = output_dir is None and path is directory and not args
             return original(**kwargs) if is_default else original(path, *args, **kwargs)
 
-        return self._guard.save(write, directory)
+        returned = self._guard.save(write, directory)
+        if output_dir is None:
+            self._hub.after_save()
+        return returned
+
+    def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return self._then_publish(self._hub.create_model_card, original, *args, **kwargs)
 
     def _then_publish(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         returned = original(*args, **kwargs)

@@ -6,8 +6,6 @@ import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from transformers import Trainer
-
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.learner.data.feed import DataFeed
 
@@ -20,19 +18,16 @@ class UnusedPass:
     while the feed reads it, and enter the barrier that Mosaic Streaming keeps for the workers of all ranks. Trainer's
     epochs are also not those of the run, so its ``set_epoch`` could change the dataset in the middle of a pass.
 
-    Other uses of the dataloader, for example by a callback, are not affected. Create this object after all other
-    overrides of ``on_epoch_begin``.
+    Other uses of the dataloader, for example by a callback, are not affected.
     """
 
-    def __init__(self, trainer: Trainer, dataloader: Any, feed: DataFeed, hooks: Hooks) -> None:
+    def __init__(self, dataloader: Any, feed: DataFeed, hooks: Hooks) -> None:
         self._dataloader = dataloader
         self._feed = feed
-        self._is_starting = False  # between Trainer's on_epoch_begin and its first request for batches
+        self.is_starting = False  # between Trainer's on_epoch_begin and its first request for batches
         self._epoch = 0  # of the run
         if not hasattr(dataloader, "__dict__"):  # a list of batches
             return
-        hooks.override(trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin)
-        hooks.override(trainer, "get_batch_samples", self._get_batch_samples)
         if hasattr(dataloader, "set_epoch"):
             hooks.override(dataloader, "set_epoch", self._set_epoch)
         iterate = getattr(type(dataloader), "__iter__", None)
@@ -40,17 +35,8 @@ class UnusedPass:
         if iterate is not None and not inspect.isgeneratorfunction(inspect.unwrap(iterate)):
             hooks.override(type(dataloader), "__iter__", self._iterate)
 
-    def _on_epoch_begin(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        control = original(*args, **kwargs)
-        self._is_starting = True
-        return control
-
-    def _get_batch_samples(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._is_starting = False
-        return original(*args, **kwargs)
-
     def _set_epoch(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        if not self._is_starting:
+        if not self.is_starting:
             original(*args, **kwargs)
         elif self._feed.spec.order != "stream":  # the reader of a stream makes this call when it starts a pass
             if self._feed.next_epoch >= 0:
@@ -58,4 +44,4 @@ class UnusedPass:
             original(self._epoch)
 
     def _iterate(self, original: Any) -> Iterator[Any]:
-        return iter(()) if self._is_starting and original.__self__ is self._dataloader else original()
+        return iter(()) if self.is_starting and original.__self__ is self._dataloader else original()

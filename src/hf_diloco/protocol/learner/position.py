@@ -54,6 +54,21 @@ class Position:
         return self.unit is Unit.EPOCHS
 
     @property
+    def has_fixed_steps(self) -> bool:
+        """Whether the number of global steps is known in advance. Otherwise, it depends on the learners' work."""
+        return self.unit is Unit.STEPS
+
+    @property
+    def has_script_length(self) -> bool:
+        """Whether the run's length is in the steps or epochs that a script counts. No script counts tokens."""
+        return self.unit is not Unit.TOKENS
+
+    @property
+    def counts_recipe_steps(self) -> bool:
+        """Whether the learners share the examples of the script's steps."""
+        return self.unit is Unit.RECIPE_STEPS
+
+    @property
     def has_step_left(self) -> bool:
         """Whether the global step is below its limit, which only a run by steps reaches."""
         return self._clock.global_step < self._clock.total_steps

@@ -1,0 +1,124 @@
+"""Prepares a Trainer for a run, and creates the helpers of one ``train()`` call."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from transformers import Trainer
+from transformers.trainer_utils import SchedulerType
+
+from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.data.partition.datasets import data_seed
+from hf_diloco.data.sources.samplers import reseed
+from hf_diloco.integrations.shared.clipping import TrainerClipping
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.position import (
+    take_recipe_position,
+)
+from hf_diloco.integrations.shared.schedules import warn_of_length
+from hf_diloco.integrations.trainer.accumulation import trainer_step
+from hf_diloco.integrations.trainer.checkpoints import (
+    last_position,
+    saved_position,
+)
+from hf_diloco.integrations.trainer.data import TrainerData
+from hf_diloco.integrations.trainer.directories import use_learner_directory
+from hf_diloco.integrations.trainer.epochs import RunEpochs
+from hf_diloco.integrations.trainer.last_step import LastStep
+from hf_diloco.integrations.trainer.length import apply_epochs, trainer_phases
+from hf_diloco.integrations.trainer.loss import RecentLoss
+from hf_diloco.integrations.trainer.missed_steps import MissedSteps
+from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
+from hf_diloco.integrations.trainer.step_warnings import StepWarnings
+from hf_diloco.integrations.trainer.steps import num_steps_to_skip
+from hf_diloco.integrations.trainer.trackers import separate_trackers
+from hf_diloco.integrations.trainer.unused_pass import UnusedPass
+from hf_diloco.integrations.trainer.user_files import link_user_files
+from hf_diloco.learner.description import JoiningScript
+from hf_diloco.model.parallelism import check_parallel_sizes
+
+logger = logging.getLogger(__name__)
+
+
+class TrainerSession:
+    """The helpers and counters that ``TrainerAdapter`` uses between joining and leaving. Create it on all ranks."""
+
+    def __init__(
+        self, trainer: Trainer, member: Membership, dataloader: Any, hooks: Hooks, *, ends_epochs: bool
+    ) -> None:
+        args, state, feed = trainer.args, trainer.state, member.feed
+        depends_on_length = args.max_steps <= 0 and args.lr_scheduler_type != SchedulerType.CONSTANT
+        if depends_on_length and member.position.has_fixed_steps and state.is_world_process_zero:
+            warn_of_length(state.max_steps, member.learner.total_steps, stacklevel=4)
+        _order_data(trainer, member, dataloader)
+        self.member = member
+        self.num_steps = 0
+        self.num_tokens_seen = state.num_input_tokens_seen  # after the last completed step
+        self.num_to_skip = num_steps_to_skip(member, state.global_step, has_epoch_limit=not ends_epochs)
+        self.num_skipped = 0
+        self.has_work = True  # The run has another step for this learner.
+        self.has_loaded_best = False
+        self.data = TrainerData(trainer, member, hooks, ends_epochs=ends_epochs) if feed else None
+        self.epochs = RunEpochs(member) if feed else None
+        self.unused_pass = UnusedPass(dataloader, feed, hooks) if feed else None
+        self.missed_steps = None
+        if self.num_to_skip:
+            trained = member.parameters.trainable.values()
+            self.missed_steps = MissedSteps(trainer.callback_handler, state.global_step, member.data.gather, trained)
+        self.warnings = StepWarnings(trainer, member, self.missed_steps)
+        self.last_step = LastStep(member)
+        self.loss = RecentLoss(trainer)
+        self.clipping = TrainerClipping(trainer, member.learner)
+        hooks.callback(self.clipping.restore_limit)
+
+
+def prepare_arguments(trainer: Trainer, plugin: DiLoCoPlugin, *, distributes: bool) -> None:
+    """Validate Trainer's arguments, and give this learner its own directory and tracker runs."""
+    if trainer.model is not None:
+        check_parallel_sizes(trainer.model)
+    check_sequence_parallelism(trainer, is_distributed=distributes)
+    use_learner_directory(trainer.args, plugin.learner_id)
+    separate_trackers(trainer, plugin.learner_id)
+    link_user_files(trainer.args)
+    apply_epochs(trainer, plugin.epochs)
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+        trainer.args.save_only_model = True  # Trainer cannot save its optimizer, and preemption needs a checkpoint
+
+
+def describe_script(trainer: Trainer, objects: Mapping[str, Any]) -> JoiningScript:
+    """Describe a Trainer to the run, given the ``objects`` of ``on_train_begin``."""
+    args, state, saved = trainer.args, trainer.state, saved_position(trainer.state)
+    if getattr(args, "sync_ref_model", False) and args.process_index == 0:
+        logger.warning(
+            "With sync_ref_model=True, each learner moves its own reference model, which is neither shared nor saved. "
+            "A learner that restarts or joins late begins with the original one, and so trains toward a different "
+            "objective. To avoid that, set sync_ref_model=False."
+        )
+    return JoiningScript(
+        total_steps=state.max_steps,
+        steps_from_epochs=args.max_steps <= 0,
+        resumed_at=saved["global_step"],
+        resumed_from=saved.get("run_key", ""),
+        recipe_position=take_recipe_position(saved),
+        work_record=last_position(trainer).get("work", ""),
+        processing_class=objects.get("processing_class"),
+        accelerator=trainer.accelerator,
+        optimizer=objects.get("optimizer"),
+        scheduler=objects.get("lr_scheduler"),
+        phases=trainer_phases(trainer),
+        step=trainer_step(trainer)._replace(may_shrink=args.auto_find_batch_size),
+    )
+
+
+def _order_data(trainer: Trainer, member: Membership, dataloader: Any) -> None:
+    """Give this learner its own shuffling seed if the data is not distributed. The seed is preserved on resume."""
+    args, state = trainer.args, trainer.state
+    saved = saved_position(state)
+    if state.global_step == 0:
+        saved["from_step"] = member.learner.global_step
+    if member.feed is None:  # Trainer has already read args.data_seed
+        seed = args.seed if args.data_seed is None else args.data_seed
+        reseed(dataloader, data_seed(seed, member.learner.learner_id, saved.get("from_step", 0)))
