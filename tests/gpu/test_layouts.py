@@ -34,3 +34,9 @@ def test_single_learner_matches_plain_training(tmp_path, name):
             if rank == 0:
                 assert result["run_error"] < 1e-6, result
                 assert result["tokens"] == [result["tokens_read"], result["tokens_read"], 0], result
+
+
+def test_two_ranks_agree_on_the_best_model(tmp_path):
+    command = [sys.executable, RANKS, 2, Path(__file__).with_name("select_best.py"), tmp_path]
+    process = Process(command, tmp_path / "log.txt", {})
+    assert process.wait(800) == 0, process.tail()

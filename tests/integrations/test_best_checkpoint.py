@@ -1,6 +1,8 @@
 """A script's evaluations and its best checkpoint reach the user, whatever restarts."""
 
 import json
+import re
+import shlex
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -9,17 +11,23 @@ import pytest
 import torch
 from children import wait_until
 from safetensors.torch import load_file
-from trainers import adapter
+from trainers import adapter, make_data, make_trainer
 from transformers import EarlyStoppingCallback, TrainerCallback
+from typer.testing import CliRunner
 
-from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
+from hf_diloco.cli.app import make_app
+from hf_diloco.integrations.trainer.stage import EvaluationStage
+from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
+from hf_diloco.learner.leader import Leader
 from hf_diloco.monitoring.formatting import evaluation_line
 from hf_diloco.monitoring.result import selection_lines
 from hf_diloco.report.charts import overview
 from hf_diloco.report.timeline import Timeline
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.history.continuation import branched, extended, rolled_back
+from hf_diloco.syncer.history.restore import restore_if_empty
 
 pytestmark = pytest.mark.fast
 
@@ -58,7 +66,36 @@ def summary(run):
     status = run.directory.load_status()
     result = RunResult(finished=True, failed_learners={}, model_dir=run.directory.model, resumable=False)
     lines = [*progress_lines(result, status, 0), *caveats(result, status, [])]
-    return "\n".join([*lines, *selection_lines(status, result.model_dir)])
+    return "\n".join(
+        [*lines, *cleanup_advice(result, status, run.directory), *selection_lines(status, result.model_dir)]
+    )
+
+
+def exported_by(text):
+    """Run the export commands in a text, and return their output directories."""
+    commands = [shlex.split(line) for line in re.findall(r"hf-diloco (export .*)", text)]
+    for command in commands:
+        assert CliRunner().invoke(make_app(), command, catch_exceptions=False).exit_code == 0
+    return [Path(command[2]) for command in commands]
+
+
+def weights_in(directory):
+    return {name: value.clone() for name, value in load_file(f"{directory}/model.safetensors").items()}
+
+
+def assert_equal(found, expected):
+    torch.testing.assert_close(dict(found), expected, rtol=0, atol=0)
+
+
+class AtStep(TrainerCallback):
+    """Calls a function after the evaluation and the checkpoint of a step."""
+
+    def __init__(self, step, function):
+        self._step, self._function = step, function
+
+    def on_save(self, args, state, control, **kwargs):
+        if state.global_step == self._step:
+            self._function()
 
 
 def best_of(run):
@@ -68,7 +105,7 @@ def best_of(run):
 @pytest.mark.parametrize("restart", ["plain", "resumed", "from an earlier release"])
 def test_restart_ends_with_the_earlier_best_model(run, restart):
     best = crash_both(run(), [0.5, 0.9])
-    weights = {name: value.clone() for name, value in load_file(best / "model.safetensors").items()}
+    weights = weights_in(best)
     if restart == "from an earlier release":
         state = json.loads((best / "trainer_state.json").read_text())
         del state["stateful_callbacks"]["hf-diloco data"]["best_score"]
@@ -89,15 +126,65 @@ def test_better_model_after_a_restart_replaces_the_earlier_one(run):
     second.train(selecting(second, [0.5, 0.95]))
     (reported,) = best_of(second)
     assert reported.value == 0.95
-    assert not list(own.glob("_gone-back/best/*"))
+    assert not list(own.glob("_best/*"))
 
 
-@pytest.mark.parametrize(("learner_id", "values"), [(0, [0.6]), (1, [0.9, 0.6])])
-def test_checkpoint_is_remembered_until_its_directory_is_seen_without_it(run, learner_id, values):
-    shutil.rmtree(crash_both(run(), [0.9]).parent)
+def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(Leader, "has_peers", True)  # Trainer then evaluates the global model.
+    settings = {"mirror": str(tmp_path / "mirror"), "keep_checkpoints": 1, "rollback_window_seconds": 0}
+    trained = run("lost")
+    trained.train(trained.trainer(0, max_steps=3))
+    # The best evaluation follows the first step of an extension, so no merge can overtake its checkpoint.
+    first = run("lost", may_extend=True, **settings)
+
+    class AfterFirstUpload(TrainerCallback):
+        def on_train_begin(self, args, state, control, **kwargs):
+            wait_until(lambda: first.directory.load_status().mirror_step, "the checkpoints of the start")
+
+    trainer = selecting(first, [0.9], AfterFirstUpload(), eval_steps=1, save_steps=1, max_steps=8)
+    first.train(trainer)
+    weights = weights_in(trainer.state.best_model_checkpoint)
+    shutil.rmtree(first.path)
+    assert restore_if_empty(RunDirectory(tmp_path / "new host" / "run"), settings["mirror"])
+    second = run("new host", may_extend=True, **settings)
+    second.train(selecting(second, [0.6]))
+    assert [one.value for one in best_of(second)] == [0.9]
+    assert "rm -r" not in summary(second)
+    assert "cannot load the best model of the run" in caplog.text
+    for text in (lambda: caplog.text, lambda: summary(second)):
+        assert "The syncer has kept the evaluated weights" in text()
+        (exported,) = exported_by(text())
+        assert_equal(weights_in(exported), weights)
+    assert re.search("best evaluation: .*accuracy 0.9000", (exported / "README.md").read_text())
+
+
+@pytest.mark.parametrize("appears_late", [False, True])
+def test_learner_loads_the_best_model_of_a_failed_one_on_shared_storage(run, tmp_path, appears_late, caplog):
+    best = crash_both(run(), [0.9])
+    weights = weights_in(best)
+    change = AtStep(2, lambda: shutil.rmtree(best.parent))
+    if appears_late:
+        hidden = best.rename(tmp_path / "hidden")
+        change = AtStep(2, lambda: hidden.rename(best))
     second = run(link_timeout_seconds=1.0)
-    second.train(selecting(second, [0.6], learner_id=learner_id))
-    assert [one.value for one in best_of(second)] == values
+    trainer = selecting(second, [0.6], change, learner_id=1)
+    second.train(trainer)
+    trainer.save_model()
+    assert_equal(weights_in(second.path / "out"), weights)
+    assert not (second.path / "out" / "_best").exists()
+    assert "cannot load" not in caplog.text
+
+
+@pytest.mark.parametrize("deleted", ["_gone-back", "_best"])
+def test_script_ends_with_a_model_after_a_cleanup(run, deleted, caplog):
+    best = crash_both(run(), [0.9])
+    weights = weights_in(best)
+    second = run()
+    trainer = selecting(second, [], AtStep(2, lambda: shutil.rmtree(best.parent / deleted, ignore_errors=True)))
+    second.train(trainer)
+    is_lost = deleted == "_best"
+    assert_equal(trainer.model.state_dict(), weights_in(second.directory.model) if is_lost else weights)
+    assert len(exported_by(caplog.text)) == is_lost
 
 
 def test_other_metric_begins_a_new_selection_and_keeps_the_earlier_model(run, caplog):
@@ -116,12 +203,37 @@ def test_summary_leads_to_the_best_model_after_early_stopping(run):
     trainer = selecting(run, [0.5, 0.9], EarlyStoppingCallback(2))
     run.train(trainer)
     text = summary(run)
-    assert f"Best model: {trainer.state.best_model_checkpoint} on " in text
+    assert len(exported_by(text)) == 1
     assert "accuracy 0.9000 (the global model at step 4)" in text
     assert "holds the last model" in text
     assert "Last evaluation by the script, before the last merges" in text
     assert "local parameters" not in text
     assert "--extend" not in text
+
+
+@pytest.mark.filterwarnings("ignore:training ended early")
+def test_time_limit_after_a_worse_evaluation_is_extended_with_the_same_best_model(run):
+    first = run()
+    trainer = selecting(first, [0.9], AtStep(4, lambda: setattr(trainer.control, "should_training_stop", True)))
+    first.train(trainer)
+    assert "--extend" in summary(first)
+    second = run(may_extend=True)
+    extension = selecting(second, [0.6])
+    second.train(extension)
+    assert "--extend" not in summary(second)
+    assert [one.value for one in best_of(second)] == [0.9]
+    assert_equal(extension.model.state_dict(), dict(trainer.model.state_dict()))
+
+
+@pytest.mark.parametrize("logging_steps", [4, 100])
+def test_summary_has_the_loss_of_the_last_steps_and_the_card_names_the_optimizer(run, logging_steps):
+    run, losses = run(), []
+    trainer = run.trainer(0, max_steps=-1, num_train_epochs=1.5, logging_steps=logging_steps)
+    trainer.model.register_forward_hook(lambda module, inputs, output: losses.append(output.loss.item()))
+    run.train(trainer)
+    last = losses[4:] if logging_steps == 4 else losses[1:]
+    assert run.directory.load_status().training_loss == pytest.approx(sum(last) / len(last))
+    assert "inner optimizer: AdamW with" in (run.directory.model / "README.md").read_text()
 
 
 def test_last_evaluation_reaches_every_output_and_follows_the_history(run):
@@ -146,8 +258,10 @@ def test_last_model_can_be_the_best_until_a_rollback_undoes_it(run):
     run.train(selecting(run, [0.1, 0.2, 0.3, 0.4, 0.5, 0.6]))
     assert "accuracy 0.6000 (the final global model)" in summary(run).splitlines()[-1]
     final = latest_run(run.directory)
-    earlier = replace(final, facts=replace(final.facts, outer_step=5))
-    results = rolled_back(run.directory, final, earlier, skips_data=False).facts.script_results
+    earlier = replace(final, facts=replace(final.facts, outer_step=5, bytes_sent=0))
+    facts = rolled_back(run.directory, final, earlier, skips_data=False).facts
+    assert facts.bytes_sent == final.facts.bytes_sent > 0, "traffic cannot be undone"
+    results = facts.script_results
     assert (results.best, results.latest.global_step) == ((), 4)
 
 
@@ -160,13 +274,23 @@ def test_summary_repeats_that_an_edited_rate_was_overridden(run):
     assert "Learner restarts: 1" in summary(second)
 
 
-def test_run_of_another_length_selects_a_new_model(run):
-    own = crash_both(run(), [0.9]).parent
+def test_run_of_another_length_continues_the_selection(run):
+    weights = weights_in(crash_both(run(), [0.9]))
     second = run(total_steps=14)
     trainer = selecting(second, [0.6], max_steps=14)
     second.train(trainer)
-    assert trainer.state.best_metric == 0.6
-    assert list(own.glob("_gone-back/checkpoint-2.*/model.safetensors"))
+    assert [one.value for one in best_of(second)] == [0.9]
+    assert_equal(trainer.model.state_dict(), weights)
+
+
+def test_streamed_evaluation_set_is_identified_by_its_examples(tmp_path):
+    def stage(data, length):
+        trainer.eval_dataset = data
+        return EvaluationStage.of(trainer, f"run/0/{length}").name
+
+    trainer, stream = make_trainer(tmp_path, **SELECTS), make_data().to_iterable_dataset()
+    assert stage(stream, 10) == stage(stream, 20) != stage(stream.skip(20), 20)
+    assert stage(object(), 10) != stage(object(), 20), "unknown data may change with an extension"
 
 
 def test_stage_with_another_evaluation_set_selects_a_new_model(run):
@@ -177,3 +301,9 @@ def test_stage_with_another_evaluation_set_selects_a_new_model(run):
     second.train(trainer)
     assert trainer.state.best_metric == 0.6
     assert list(own.glob("_gone-back/checkpoint-2.*/model.safetensors"))
+    text = summary(second)
+    assert re.findall(r"(Best model.*?): .*accuracy (0..)", text) == [
+        ("Best model", "0.6"),
+        ("Best model of another stage or evaluation set", "0.9"),
+    ]
+    assert len(exported_by(text)) == 2

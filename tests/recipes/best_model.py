@@ -53,7 +53,8 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
             losses.setdefault(attempt.directory, []).extend(attempt.eval_losses)
     for directory in losses.keys() & {attempt.directory for attempt in savers}:
         saved, lowest = _loss(read_marks(directory / "final"), best_after), min(losses[directory])
-        if saved != lowest:
+        # A learner on the same storage may have left a better model.
+        if saved > lowest or not any(saved in seen for seen in losses.values()):
             yield f"best model: {directory.name} saves a loss of {saved}, but has seen {lowest}"
     best = job.directory.load_status().script_results.best
     if not (best and job.syncers[-1].has_said("Best model: ")):

@@ -21,7 +21,7 @@ REVERTS = {
         {"a small machine connects first": "warning:"},
     ),
     "a new process forgets its best checkpoint": (
-        Edit("integrations/trainer/evaluation.py", "self._best.restore(member)", "pass"),
+        Edit("integrations/trainer/evaluation.py", "self._best.restore(member, self._stage)", "pass"),
         {"a machine restarts after its best checkpoint": "best model:"},
     ),
     "a process without a step sets the batch": (

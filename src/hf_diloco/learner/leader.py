@@ -333,6 +333,10 @@ class Leader(Rank):
         self._departure.files.update(files)
         send_files(self._exchange, files)
 
+    def set_last_loss(self, loss: float | None) -> None:
+        """Replace the training loss in the reports that follow the last step."""
+        self._state.counters.loss = loss
+
     def report_alive(self) -> None:
         """Tell the syncer that the training thread does not hang. Unlike the other methods, any thread may call it."""
         self._exchange.send(ms.Alive())

@@ -73,10 +73,12 @@ class ScriptResults(Struct, frozen=True, kw_only=True):
         if score is None or score.value is None:
             return self
         best = self.best_of(score.stage) or score
-        if score.cost < best.cost:
+        # With --eval-every, the final model is evaluated before the learner knows that it is final.
+        is_final = score.model == "final" and best.model != "final" and score.weights == best.weights
+        if score.cost < best.cost or (is_final and score.cost == best.cost):
             best = score
-        elif _is_same(score, best) and score.weights == best.weights and score.checkpoint:
-            best = replace(score, model=best.model)  # A learner has saved or inherited the same model.
+        elif _is_same(score, best) and score.weights in (None, best.weights) and score.checkpoint:
+            best = replace(score, model=best.model, weights=best.weights)  # A learner has saved or inherited it.
         others = [one for one in self.best if one.stage != score.stage]
         if any(_is_same(score, one) for one in others if not one.stage):  # Those of an earlier release have this stage.
             earlier = self.best_of("") or best

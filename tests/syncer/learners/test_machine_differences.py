@@ -335,6 +335,22 @@ def test_streamed_files_may_have_any_order_and_declared_content():
     assert "no file of the same name and size" in run.join(3, stream("xyz"), declares_same_data=True)
 
 
+def test_usual_loss_belongs_to_the_sources_and_their_weights():
+    def stream(**weights):
+        keys = tuple("".join(map(file_key, names)) for names in weights)
+        samples = tuple((f"{index}:{file_key(names[0])}", "rows") for index, names in enumerate(weights))
+        files = FileList("shards", keys, samples, weights=tuple(weights.values()))
+        return replace(HELLO, data=DataSpec(repr(weights), "stream", None, 4, shards=files))
+
+    run = Run(stream(ab=1))
+    later = [stream(abc=1), stream(ab=0.7, xy=0.3), stream(xy=0.3, ab=0.7), stream(ab=0.5, xy=0.5)]
+    for learner_id, hello in enumerate(later, 1):
+        assert run.join(learner_id, hello) is None
+    first, more_files, mixed, reordered, reweighted = map(run.data.mixture_of, range(5))
+    assert len(run.data.coverage()) == 1
+    assert run.dataset_of(0) == first == more_files != mixed == reordered != reweighted
+
+
 def test_declaration_must_be_a_boolean(monkeypatch):
     for text, expected in {"": False, "0": False, "False": False, "1": True, "True": True}.items():
         monkeypatch.setenv("HF_DILOCO_SAME_DATA", text)

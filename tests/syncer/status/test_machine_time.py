@@ -59,6 +59,13 @@ def test_summary_and_report_show_a_machine_that_died_halfway():
     assert remedy in caveats(FINISHED, status, [1])
 
 
+def test_learner_that_returned_after_a_preemption_has_missed_steps():
+    status = status_of(learner(90), learner(54), outer_step=90, total_steps=90, tokens_planned=1800)
+    assert "is missing" not in " ".join(caveats(FINISHED, status, []))
+    status.learners[1].was_preempted = True
+    assert "20.0% of the planned training is missing" in " ".join(caveats(FINISHED, status, []))
+
+
 def test_slow_machine_and_replacement_waste_only_their_start():
     time = machine_time(status_of(learner(90, speed=1), learner(40), learner(40)))
     assert (time.merged, time.absent, time.waiting) == pytest.approx((0.85, 0, 0.15))

@@ -27,9 +27,9 @@ class LateLoss:
             self._downloads.clear()
             self._value = float(loss)
 
-    def get(self) -> float | None:
+    def get(self, *, wait: bool = False) -> float | None:
         """Return the latest finite loss that has been copied to the host, or None."""
-        while self._downloads and self._downloads[0].is_ready():
+        while self._downloads and (wait or self._downloads[0].is_ready()):
             loss = float(self._downloads.pop(0).result())
             self._value = loss if math.isfinite(loss) else self._value
         return self._value

@@ -9,7 +9,7 @@ from typing import Any
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.position import run_position
 from hf_diloco.learner.leader import Leader
-from hf_diloco.protocol.messages import EvaluatedModel, Score, ScriptEvaluated
+from hf_diloco.protocol.messages import EvaluatedModel, Score, ScriptEvaluated, WeightsId
 
 _LOGGED_LOSSES = ("eval_loss", "eval/loss", "val_loss", "val/loss")
 
@@ -34,6 +34,13 @@ def current_score(member: Membership, loss: Any, *, is_swapped: bool = False) ->
     is_alone = isinstance(member.learner, Leader) and not member.learner.has_peers
     model: EvaluatedModel = "global" if is_swapped or is_alone else "local"
     return score_at(run_position(member), "final" if member.holds_global else model, loss)
+
+
+def current_weights(member: Membership, *, is_swapped: bool) -> WeightsId:
+    """Identify the parameters that the model holds. Only rank 0 knows the global ones."""
+    if isinstance(member.learner, Leader) and (is_swapped or member.holds_global):
+        return member.learner.global_weights
+    return WeightsId(member.learner.global_step)
 
 
 def report_logged_loss(member: Membership, values: Mapping[str, Any]) -> None:

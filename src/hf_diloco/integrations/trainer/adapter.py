@@ -268,6 +268,8 @@ class TrainerAdapter:
             is_due = self._end_epoch()
         if not self.trainer.control.should_training_stop:
             self._begin_epoch()
+        elif not member.stop_requested:
+            self._evaluations.review_best(member)
 
     def after_prediction(self) -> None:
         """Abort the evaluation if the learner is being preempted."""
@@ -294,6 +296,7 @@ class TrainerAdapter:
         decision, self._decision = self._decision, Decision.CONTINUE
         if decision is Decision.CONTINUE:
             return
+        self._session.loss.report_last(member)
         if decision is Decision.FINISH:
             finish = member.end_loop if self._session.has_work else member.shutdown.finish
             with saving_on_failure(member, self._save):
@@ -327,6 +330,7 @@ class TrainerAdapter:
         member.shutdown.keep_global(self.trainer.state.best_model_checkpoint if has_loaded_best else None)
         if member.stop_requested:
             self._exit_preempted(after=self._callback())
+        self._evaluations.end(member)
         score = self._evaluations.best_score if has_loaded_best else None
         is_global = score is not None if has_loaded_best else member.holds_global
         self._outputs.end(

@@ -1,4 +1,4 @@
-"""Keeps a Trainer's best checkpoint through restarts.
+"""Gives a Trainer the best checkpoint that its machine can reach, whichever process has saved it.
 
 A restarted learner continues the run without ``resume_from_checkpoint``, or from a checkpoint that is older than its
 best one. Trainer would then select a new best model, and ``save_total_limit`` would delete the earlier one.
@@ -16,26 +16,27 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from accelerate.utils import broadcast_object_list
-from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
 
-from hf_diloco.data.sources.fingerprint import table_fingerprint
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
-from hf_diloco.integrations.trainer.checkpoints import position_in, saved_position
-from hf_diloco.integrations.trainer.directories import TRAINER_STATE
+from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, position_in, saved_position
+from hf_diloco.integrations.trainer.directories import TRAINER_STATE, is_assigned
+from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
+from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
-from hf_diloco.protocol.messages import Score
+from hf_diloco.protocol.messages import BestModel, Score, WeightsId
+from hf_diloco.storage.files import link_tree
 
 logger = logging.getLogger(__name__)
 
-# The best checkpoint moves to this directory if a later process saves under the same step number.
-_MOVED = Path(GONE_BACK, "best")
+# This directory holds the best checkpoint if it is another learner's, or if a later process reuses its step number.
+_KEPT = "_best"
+_KEPT_BEFORE_0_12 = Path(GONE_BACK, "best")
 _SCORE = "best_score"
-_EVAL_DATA = "eval_data"
+_SHARDING = "sharding"
 
 
 def keeps_best(args: TrainingArguments) -> bool:
@@ -45,8 +46,7 @@ def keeps_best(args: TrainingArguments) -> bool:
 
 def with_metric(score: Score, args: TrainingArguments, value: Any) -> Score:
     """Add the metric by which Trainer selects its best model."""
-    name = (args.metric_for_best_model or "").removeprefix("eval_")
-    return score._replace(metric=name, value=finite(value), greater_is_better=bool(args.greater_is_better))
+    return score._replace(metric=metric_name(args), value=finite(value), greater_is_better=bool(args.greater_is_better))
 
 
 class BestCheckpoint:
@@ -60,25 +60,87 @@ class BestCheckpoint:
         self.score: Score | None = None
         self._trainer: Any = weakref.proxy(trainer)
         self._inherited: Path | None = None
-        self._eval_data = ""
 
-    def restore(self, member: Membership) -> None:
-        """Give Trainer the best checkpoint that earlier processes have saved in its output directory."""
+    def restore(self, member: Membership, stage: EvaluationStage) -> None:
+        """Give Trainer the best checkpoint that any learner has saved in ``output_dir``."""
         args, state = self._trainer.args, self._trainer.state
-        if args.metric_for_best_model is None:
-            return
-        self._eval_data = _fingerprint(self._trainer.eval_dataset)
         # Other nodes may not see the checkpoints, but all ranks must agree on when the model improves.
-        (best,) = broadcast_object_list([self._find(member) if args.process_index == 0 else None])
+        found = self._find(member, stage) if args.process_index == 0 else None
+        best, first_directory = member.data.gather((found, os.path.abspath(args.output_dir)))[0]
         if best is None:
             return
-        path = Path(best.checkpoint)
+        path = self._take(member, Path(best.checkpoint), Path(first_directory))
+        if self._sharding and not all(member.data.gather(path.exists())):  # The ranks can only load it together.
+            logger.warning("%s cannot load the best checkpoint %s, because one of its nodes lacks it.", member, path)
+            if self.score is None:
+                self._forget()
+            return
         self._inherit(best, path)
         # With save_steps > eval_steps, a resumed Trainer may know of a better evaluation that has no checkpoint.
         if finite(state.best_metric) is None or _cost(best) <= _cost(with_metric(best, args, state.best_metric)):
             state.best_metric = best.value
             state.best_global_step = int(path.name.rpartition("-")[2])
         logger.info("%s continues with the best checkpoint %s (%s %g)", member, path, best.metric, best.value)
+
+    def review(self, member: Membership, stage: EvaluationStage) -> None:
+        """Search again before Trainer loads the checkpoint, if that is gone or a failed learner had a better one."""
+        is_lost, is_outdone = member.data.gather((self._is_lost(), self._better_model(member) is not None))[0]
+        if is_lost:
+            self._forget()
+        if is_lost or is_outdone:
+            self.restore(member, stage)
+
+    def warn_of_better_model(self, member: Membership) -> None:
+        """Say how to get the run's best model, if it will not be in ``output_dir``."""
+        if better := self._better_model(member):
+            logger.warning("%s cannot load the best model of the run: %s", member, better.description)
+
+    def _better_model(self, member: Membership) -> BestModel | None:
+        best = member.learner.reports.best_model if isinstance(member.learner, Leader) else None
+        if best is None or (self.score is not None and _cost(self.score) <= best.cost):
+            return None
+        # Another learner on the same storage saves its model to `output_dir` by itself.
+        is_own = Path(best.checkpoint).is_relative_to(os.path.abspath(self._trainer.args.output_dir))
+        return None if os.path.exists(best.checkpoint) and not is_own else best
+
+    def _is_lost(self) -> bool:
+        if self.score is None or self._inherited is None:
+            return not os.path.exists(self._trainer.state.best_model_checkpoint or ".")
+        found, _ = _read(self._inherited, self._trainer.args)  # Its first owner may have saved into the linked files.
+        return found is None or found.value != self.score.value
+
+    def _forget(self) -> None:
+        state = self._trainer.state
+        state.best_metric = state.best_global_step = state.best_model_checkpoint = None
+        self.score = self._inherited = None
+
+    @property
+    def _sharding(self) -> str:
+        """Describes how the ranks divide a checkpoint, if they do. Other learners can load it only if they agree."""
+        trainer = self._trainer
+        if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled or is_split_at_load(trainer.model):
+            return f"{trainer.accelerator.distributed_type.value} on {trainer.args.world_size} ranks"
+        return ""
+
+    def _take(self, member: Membership, found: Path, first_directory: Path) -> Path:
+        """Return this rank's path of a checkpoint that rank 0 has found. Link it if someone else may delete it."""
+        args = self._trainer.args
+        own, place = Path(args.output_dir), Path(os.path.relpath(found, first_directory))
+        if place.parent in (Path(), Path(_KEPT)):
+            return own / place
+        if not Path(os.path.abspath(found)).is_relative_to(first_directory.parent):  # The script resumes from there.
+            return found
+        source, target = Path(os.path.normpath(own / place)), own / _KEPT / found.name
+        # Rank 0 goes first, because the nodes may share their storage.
+        for has_turn in (args.process_index == 0, args.local_process_index == 0 and args.process_index > 0):
+            if has_turn and source.exists() and (args.process_index == 0 or not target.exists()):
+                try:
+                    shutil.rmtree(target, ignore_errors=True)
+                    link_tree(source, target)
+                except OSError as error:
+                    logger.warning("%s cannot keep the best checkpoint %s: %s", member, source, error)
+            member.data.gather(None)
+        return target
 
     @contextlib.contextmanager
     def saving(self, improved: Score | None) -> Iterator[None]:
@@ -87,8 +149,8 @@ class BestCheckpoint:
         best_step = state.best_global_step
         self._move_if_overwritten()
         if improved is not None:
-            saved_position(state).update({_SCORE: improved._asdict(), _EVAL_DATA: self._eval_data})
-        elif self._inherited and self._inherited.match(str(_MOVED / f"checkpoint-{best_step}")):
+            saved_position(state).update({_SCORE: improved._asdict(), _SHARDING: self._sharding})
+        elif self._inherited and self._inherited.match(f"{_KEPT}/checkpoint-{best_step}"):
             state.best_global_step = None  # Trainer would derive the old path from the step
         try:
             yield
@@ -102,7 +164,7 @@ class BestCheckpoint:
         target = Path(args.output_dir, f"checkpoint-{state.global_step}")
         if self.score is None or target != self._inherited:
             return
-        moved = target.parent / _MOVED / target.name
+        moved = target.parent / _KEPT / target.name
         if args.should_save and target.exists():
             shutil.rmtree(moved, ignore_errors=True)
             moved.parent.mkdir(parents=True, exist_ok=True)
@@ -115,7 +177,7 @@ class BestCheckpoint:
         args, state = self._trainer.args, self._trainer.state
         previous, self._inherited = self._inherited, None
         self.score = improved._replace(checkpoint=os.path.abspath(state.best_model_checkpoint or ""))
-        if previous and previous.parent == args.output_dir / _MOVED and args.should_save and args.save_total_limit:
+        if previous and previous.parent == Path(args.output_dir, _KEPT) and args.should_save and args.save_total_limit:
             shutil.rmtree(previous, ignore_errors=True)
 
     def _inherit(self, score: Score, path: Path) -> None:
@@ -124,44 +186,34 @@ class BestCheckpoint:
         if path.exists():
             self._trainer.state.best_model_checkpoint = str(path)
 
-    def _find(self, member: Membership) -> Score | None:
-        """Return the best of the checkpoint that Trainer has restored and those of this stage of the run."""
+    def _find(self, member: Membership, stage: EvaluationStage) -> Score | None:
+        """Return the best of the checkpoint that Trainer knows and those of this stage of the run."""
         args, state = self._trainer.args, self._trainer.state
-        own = Path(args.output_dir)
+        directory = Path(args.output_dir)
         resumed = [Path(state.best_model_checkpoint)] if state.best_model_checkpoint else []
-        candidates, of_earlier_stages = [], []
-        for path in {*resumed, *own.glob("checkpoint-*"), *(own / _MOVED).glob("checkpoint-*")}:
+        own = [*resumed, *_checkpoints_in(directory)]
+        siblings = directory.parent.glob("learner-*") if is_assigned(directory.absolute()) else ()
+        others = [path for sibling in sorted(siblings) for path in _checkpoints_in(sibling)]
+        candidates, of_other_stages = [], []
+        for path in dict.fromkeys([*own, *others]):
             score, position = _read(path, args)
-            is_of_run = position.get("run_key") and relation_of(position, member) is Relation.OWN
-            if score is None or not (is_of_run or path in resumed):
+            if score is None or (path not in own and position.get(_SHARDING) != self._sharding):
                 continue
-            has_same_metric = score == with_metric(score, args, score.value)
-            if has_same_metric and (path in resumed or self._is_of_stage(position, member.learner.run_key)):
-                candidates.append(score)
-            elif is_of_run:
-                of_earlier_stages.append((score, position))
-        if of_earlier_stages and not candidates:
-            _keep_earlier_stage(*max(of_earlier_stages, key=lambda found: found[0].global_step))
+            is_of_run = position.get("run_key") and relation_of(position, member) is Relation.OWN
+            if is_of_run and stage.includes(score, position):
+                candidates.append(score._replace(stage=stage.name))
+            elif path in resumed and score == with_metric(score, args, score.value):
+                # As in plain training, the selection continues. The syncer has never had another run's weights.
+                candidates.append(score if is_of_run else score._replace(stage=score.stage or stage.name, weights=None))
+            elif is_of_run and path in own:
+                of_other_stages.append((score, position))
+        if of_other_stages and not any(Path(score.checkpoint) in own for score in candidates):
+            _keep_earlier_stage(*max(of_other_stages, key=lambda found: found[0].global_step))
         return min(candidates, key=lambda score: (_cost(score), score.global_step), default=None)
 
-    def _is_of_stage(self, position: dict[str, Any], run_key: str) -> bool:
-        """Return whether a checkpoint of this run was evaluated at the same length of the run, and on the same data."""
-        saved, current = (key.rpartition("/")[2] for key in (position["run_key"], run_key))
-        if not (self._eval_data and position.get(_EVAL_DATA)):
-            # The data is unknown, so an extension at the same length ("+1" in the key) also begins a stage.
-            return bool(saved == current)
-        return bool(position[_EVAL_DATA] == self._eval_data and saved.partition("+")[0] == current.partition("+")[0])
 
-
-def _fingerprint(eval_dataset: Any) -> str:
-    """Identify one or several evaluation sets, or return an empty string if they cannot be sampled."""
-    datasets = list(eval_dataset.values()) if isinstance(eval_dataset, dict) else [eval_dataset]
-    if any(isinstance(dataset, IterableDataset) for dataset in datasets):
-        return ""
-    try:
-        return " ".join(sorted(map(table_fingerprint, datasets)))
-    except Exception:  # a Trainer with its own evaluation may take any object
-        return ""
+def _checkpoints_in(directory: Path) -> list[Path]:
+    return [path for place in ("", _KEPT, _KEPT_BEFORE_0_12) for path in (directory / place).glob("checkpoint-*")]
 
 
 def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict[str, Any]]:
@@ -175,6 +227,7 @@ def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict
     position = position_in(state)
     if _SCORE in position:
         score = Score(**position[_SCORE])
+        score = score._replace(weights=score.weights and WeightsId(*score.weights))
     else:  # a checkpoint from plain training, or from a release before 0.11.0
         score = score_at(position, "global" if keeps_best(args) else "local", None)
         score = with_metric(score, args, state["best_metric"])
@@ -188,7 +241,7 @@ def _keep_earlier_stage(score: Score, position: dict[str, Any]) -> None:
     with contextlib.suppress(OSError):  # a full disk must not prevent the training
         copy = keep_copy(Path(score.checkpoint), position, is_resumed=True)
         logger.warning(
-            "The run's length, metric or evaluation set has changed, so Trainer selects a new best model. The earlier "
+            "The metric or the evaluation set may have changed, so Trainer selects a new best model. The earlier "
             "one is kept in %s. To continue the earlier selection, pass resume_from_checkpoint.",
             copy,
         )

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -24,12 +23,13 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingA
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.scores import current_score, finite
+from hf_diloco.integrations.shared.scores import current_score, current_weights, finite
 from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint, keeps_best, with_metric
 from hf_diloco.integrations.trainer.checkpoints import keep_best
 from hf_diloco.integrations.trainer.directories import TRAINER_STATE
+from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
-from hf_diloco.protocol.messages import Score, ScriptEvaluated
+from hf_diloco.protocol.messages import EvaluationBegins, Score, ScriptEvaluated
 
 OF_GLOBAL_MODEL = "eval_of_global_model"  # in evaluation logs
 _PREFIX = "eval_global"  # of the metrics for --eval-every
@@ -52,6 +52,7 @@ class Evaluations:
 
     def reset(self, trainer: Trainer) -> None:
         """Reset the best-model tracking for a new ``train()`` call."""
+        self._stage: EvaluationStage | None = None  # It is only needed if scores are compared.
         self._is_best_global = True  # a checkpoint's best model was chosen by the same rule
         self.last_saved: tuple[int, float | None] = -1, None  # the step and best metric of the last checkpoint
         self._best = BestCheckpoint(trainer)
@@ -61,11 +62,28 @@ class Evaluations:
 
     def begin(self, member: Membership) -> None:
         """Continue the selection of the best model after joining the run. Call this on all ranks."""
-        self._best.restore(member)
+        args = self._trainer.args
+        if args.metric_for_best_model is not None:
+            self._stage = EvaluationStage.of(self._trainer, member.learner.run_key)
+            self._best.restore(member, self._stage)
         self._is_best_global = self._best.score is None or self._best.score.model != "local"
-        if isinstance(member.learner, Leader) and self._trainer.args.eval_strategy != IntervalStrategy.NO:
+        if isinstance(member.learner, Leader) and args.eval_strategy != IntervalStrategy.NO:
             member.learner.reports.expects_last_evaluation = True
+        if self._stage is not None:
             self._report(member)
+
+    def review_best(self, member: Membership) -> None:
+        """Decide which checkpoint Trainer loads after its last step. Call this on all ranks."""
+        previous = self._best.score
+        if self._stage is not None and self._trainer.args.load_best_model_at_end:
+            self._best.review(member, self._stage)
+        if self._best.score is not None and self._best.score != previous:
+            self._is_best_global = self._best.score.model != "local"
+
+    def end(self, member: Membership) -> None:
+        """Tell the user if the syncer has a better model than the one that Trainer has loaded."""
+        if self._trainer.args.load_best_model_at_end:
+            self._best.warn_of_better_model(member)
 
     @property
     def best_score(self) -> float | None:
@@ -83,7 +101,7 @@ class Evaluations:
         """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""
         trainer = self._trainer
         evaluates, best = trainer.control.should_evaluate, self._best.score
-        self._on_metrics = partial(self._record, member) if evaluates else None
+        self._on_metrics = partial(self._record, member, trainer.control.should_training_stop) if evaluates else None
         try:
             if evaluates and keeps_best(trainer.args):
                 self._select_best(member, original)
@@ -96,19 +114,30 @@ class Evaluations:
         if evaluates:
             member.catch_up()
 
-    def _record(self, member: Membership, metrics: Mapping[str, Any]) -> None:
-        args, state = self._trainer.args, self._trainer.state
-        score = current_score(member, self._mean_loss(metrics, "eval"), is_swapped=self.is_swapped)
-        name = (args.metric_for_best_model or "").removeprefix("eval_")
-        self._latest = with_metric(score, args, metrics.get(f"eval_{name}"))
+    def _describe(self, member: Membership, metrics: Mapping[str, Any], prefix: str) -> Score:
+        args = self._trainer.args
+        score = current_score(member, self._mean_loss(metrics, prefix), is_swapped=self.is_swapped)
+        return with_metric(score, args, metrics.get(f"{prefix}_{metric_name(args)}"))._replace(
+            stage=self._stage.name if self._stage else "",
+            weights=current_weights(member, is_swapped=self.is_swapped),
+            accuracy=finite(metrics.get(f"{prefix}_accuracy")),
+        )
+
+    def _record(self, member: Membership, was_stopping: bool, metrics: Mapping[str, Any]) -> None:
+        state = self._trainer.state
+        stops_training = self._trainer.control.should_training_stop and not was_stopping
+        self._latest = self._describe(member, metrics, "eval")._replace(stops_training=stops_training)
         self._before_latest = state.global_step, state.best_metric
 
-    def _report(self, member: Membership) -> None:
-        args = self._trainer.args
+    def _report(self, member: Membership, candidate: Score | None = None) -> None:
+        """Send the latest evaluation, and a candidate for the run's best model, by default the best checkpoint."""
+        args, best = self._trainer.args, candidate or self._best.score
+        stage = self._stage.name if self._stage else ""
         if isinstance(member.learner, Leader):
             report = ScriptEvaluated(
                 latest=self._latest,
-                best=self._best.score,
+                best=best if best and best.stage == stage else None,
+                stage=stage,
                 output_dir=os.path.abspath(args.output_dir or "."),
                 loads_best=bool(args.load_best_model_at_end),
             )
@@ -128,6 +157,8 @@ class Evaluations:
         is_global = member.holds_global or not (has_peers and member.has_ended)
         with contextlib.ExitStack() as stack:
             if has_peers and not member.has_ended:  # with one learner, the local model is the run's model
+                if isinstance(member.learner, Leader):
+                    member.learner.reports.send(EvaluationBegins(weights=member.learner.global_weights))
                 stack.enter_context(member.learner.published())
                 stack.enter_context(self._swapped())
                 if not member.has_new_merges():  # the same model cannot improve
@@ -152,18 +183,19 @@ class Evaluations:
         trainer = self._trainer
         if trainer.eval_dataset is None:
             return None
+        self._stage = self._stage or EvaluationStage.of(trainer, member.learner.run_key)
         try:
             with self._swapped(), _without_early_stopping(trainer):
                 metrics = trainer.evaluate(metric_key_prefix=_PREFIX)
+                found = self._describe(member, metrics, _PREFIX)
         except EvaluationAborted:
             return None
-        if (loss := self._mean_loss(metrics, _PREFIX)) is None:
+        if (loss := found.loss) is None:
             return None
-        name = (trainer.args.metric_for_best_model or "loss").removeprefix("eval_")
-        metric = metrics.get(f"{_PREFIX}_{name}", math.nan)
-        score = _score(trainer.args, metric) if math.isfinite(metric) else loss
+        score = loss if found.value is None else _score(trainer.args, found.value)
         if keeps_best(trainer.args) and member.learner.is_best(score):
             keep_best(trainer)
+        self._report(member, found)
         return loss, score
 
     @contextlib.contextmanager

@@ -7,6 +7,8 @@ from transformers import Trainer
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.late_loss import LateLoss
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.learner.leader import Leader
 
 _WINDOW_STEPS = 10
 
@@ -31,19 +33,30 @@ class RecentLoss(LateLoss):
             # The product is 0 or NaN. Testing the sum instead would wait for the device.
             self.put(loss + 0 * self._sum_since_log)
             self._sum_since_log = 0.0
+            if self._logs_often:
+                self._begin_window()
 
     def step(self) -> float | None:
         """Count an optimizer step and return the loss to display."""
         self._num_steps += 1
-        if isinstance(self._sum, Tensor) and (self.get() is None or self._num_steps >= _WINDOW_STEPS):
+        is_due = not self._logs_often and (self.get() is None or self._num_steps >= _WINDOW_STEPS)
+        if is_due and isinstance(self._sum, Tensor):
             self.put(self._sum / self._num_steps)
-            self._sum = 0.0
-            self._num_steps = 0
+            self._begin_window()
         return self.get()
+
+    def report_last(self, member: Membership) -> None:
+        """Report the mean loss of the steps since the last value, when training ends. This waits for the device."""
+        if isinstance(member.learner, Leader) and isinstance(self._sum, Tensor) and self._num_steps:
+            self.put(self._sum / self._num_steps)
+            member.learner.set_last_loss(self.get(wait=True))
+
+    def _begin_window(self) -> None:
+        self._sum = 0.0
+        self._num_steps = 0
 
     def add_batch(self, loss: Tensor) -> None:
         """Record a batch's part of the loss of its step."""
         value = loss.detach().float()
         self._sum_since_log = self._sum_since_log + value
-        if not self._logs_often:
-            self._sum = self._sum + value
+        self._sum = self._sum + value

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}")
+PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}|_best")
 _SAVED_WITH_MODEL = re.compile(
     r".*\.(safetensors|index\.json)|tokenizer.*|chat_template.*|trainer_state\.json"
     r"|(pytorch_model.*|adapter_model|training_args)\.bin|((adapter|generation|\w*processor)_)?config\.json"

@@ -1,0 +1,72 @@
+"""Identifies a stage of a Trainer's run. Scores are comparable while the metric and the data stay the same."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import datasets
+from torch.utils.data import IterableDataset
+from transformers import Trainer, TrainingArguments
+
+from hf_diloco.data.sources.fingerprint import digest_of, table_fingerprint
+from hf_diloco.data.sources.probe import probe_stream
+from hf_diloco.protocol.messages import Score
+
+
+class EvaluationStage(NamedTuple):
+    """The conditions of an evaluation. If its data is unknown, any extension of the run may have changed that."""
+
+    metric: str
+    greater_is_better: bool
+    eval_data: str
+    run_length: str
+
+    @classmethod
+    def of(cls, trainer: Trainer, run_key: str) -> EvaluationStage:
+        """Describe a Trainer's evaluations. This reads a few examples of its evaluation sets."""
+        args = trainer.args
+        return cls(
+            metric_name(args), bool(args.greater_is_better), _fingerprint(trainer.eval_dataset), _length(run_key)
+        )
+
+    @property
+    def name(self) -> str:
+        """The value of ``Score.stage``."""
+        return f"{digest_of(self.metric, self.greater_is_better, self.eval_data or self.run_length):x}"
+
+    def includes(self, score: Score, position: Mapping[str, Any]) -> bool:
+        """Return whether the score of a checkpoint belongs to this stage."""
+        if score.stage:
+            return score.stage == self.name
+        # Releases before 0.12.0 stored no stage.
+        if (score.metric, score.greater_is_better) != (self.metric, self.greater_is_better):
+            return False
+        if self.eval_data and position.get("eval_data"):
+            return bool(position["eval_data"] == self.eval_data)
+        return _length(position.get("run_key", "")) == self.run_length
+
+
+def metric_name(args: TrainingArguments) -> str:
+    """Return the metric by which Trainer selects its best model, or an empty string if it selects none."""
+    return (args.metric_for_best_model or "").removeprefix("eval_")
+
+
+def _length(run_key: str) -> str:
+    return run_key.rpartition("/")[2]
+
+
+def _fingerprint(eval_dataset: Any) -> str:
+    """Identify one or several evaluation sets, or return an empty string if they cannot be sampled."""
+    fingerprints = []
+    try:
+        for dataset in eval_dataset.values() if isinstance(eval_dataset, dict) else [eval_dataset]:
+            if isinstance(dataset, datasets.IterableDataset):
+                fingerprints.append(probe_stream(dataset, is_reproducible=True).fingerprints.current)
+            elif isinstance(dataset, IterableDataset):  # Reading it may use it up.
+                return ""
+            else:
+                fingerprints.append(table_fingerprint(dataset))
+    except Exception:  # A Trainer with its own evaluation may take any object.
+        return ""
+    return " ".join(sorted(fingerprints))
