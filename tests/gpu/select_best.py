@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 from train_layouts import RANK, Run, distance, full_parameters, make_data, make_model, plugin
-from transformers import Trainer, TrainingArguments
+from transformers import PreTrainedModel, Trainer, TrainingArguments
 
 from hf_diloco import DiLoCoCallback
 
@@ -20,7 +20,7 @@ LAYOUTS = {"ddp": {}, "fsdp2": {"fsdp": True, "fsdp_config": {"version": 2, "sta
 def train(directory, layout, max_steps, best_accuracy, learner_id=0):
     """Train until the run has ``max_steps``, and return the best metric and the parameters. The first step is best."""
     if RANK == 0:
-        run = Run(directory, may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0.2)
+        run = Run(directory, may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1)
         run.thread.start()
     arguments = TrainingArguments(
         directory / f"node-{RANK}", save_on_each_node=True, max_steps=max_steps,
@@ -50,6 +50,7 @@ def main():
     directory = Path(sys.argv[1])
     # Each rank stands for a node.
     TrainingArguments.local_process_index = 0
+    PreTrainedModel.should_save_on_this_rank = lambda self, is_main_process: is_main_process
     _, best = train(directory / "ddp", "ddp", 2, 0.9)
     for learner_id, max_steps in enumerate([5, 8]):
         metric, loaded = train(directory / "ddp", "ddp", max_steps, 0.5, learner_id)

@@ -69,7 +69,9 @@ def test_finished_run_can_be_extended(run, name, has_checkpoint):
 def test_extension_by_epochs_trains_new_data(run, learner_id, settings):
     # The data grows, gets another epoch, and is then replaced with the first dataset, of which one epoch is left.
     for who, size, epochs, num_passes in [(0, 12, 2, 2), (learner_id, 20, 1, 1), (learner_id, 20, 2, 1), (0, 12, 3, 1)]:
-        part = run(may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0.2, **settings)
+        part = run(
+            may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1, **settings
+        )
         trainer = learner(part, who, table(size), num_train_epochs=epochs)
         part.train(trainer)
         assert reads(trainer) == dict.fromkeys(range(size), num_passes)

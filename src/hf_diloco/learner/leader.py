@@ -318,7 +318,7 @@ class Leader(Rank):
         return expects_peers or self._state.counters.has_peers
 
     @property
-    def versions(self) -> tuple[object, ...]:
+    def versions(self) -> tuple[ms.Version | None, ...]:
         """The versions of the global fragments that this learner has applied."""
         return tuple(fragment.version for fragment in self._state.fragments)
 

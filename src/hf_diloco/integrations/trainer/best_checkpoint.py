@@ -13,6 +13,7 @@ import os
 import shutil
 import weakref
 from collections.abc import Iterator
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, position_in, saved_position
-from hf_diloco.integrations.trainer.directories import TRAINER_STATE, is_assigned
+from hf_diloco.integrations.trainer.directories import KEPT_BEST, TRAINER_STATE, is_assigned
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
@@ -32,8 +33,6 @@ from hf_diloco.storage.files import link_tree
 
 logger = logging.getLogger(__name__)
 
-# This directory holds the best checkpoint if it is another learner's, or if a later process reuses its step number.
-_KEPT = "_best"
 _KEPT_BEFORE_0_12 = Path(GONE_BACK, "best")
 _SCORE = "best_score"
 _SHARDING = "sharding"
@@ -126,16 +125,18 @@ class BestCheckpoint:
         """Return this rank's path of a checkpoint that rank 0 has found. Link it if someone else may delete it."""
         args = self._trainer.args
         own, place = Path(args.output_dir), Path(os.path.relpath(found, first_directory))
-        if place.parent in (Path(), Path(_KEPT)):
+        if place.parent in (Path(), Path(KEPT_BEST)):
             return own / place
-        if not Path(os.path.abspath(found)).is_relative_to(first_directory.parent):  # The script resumes from there.
+        if not fnmatch(os.path.relpath(found, first_directory.parent), "learner-*"):  # The script resumes from there.
             return found
-        source, target = Path(os.path.normpath(own / place)), own / _KEPT / found.name
+        source, target = Path(os.path.normpath(own / place)), own / KEPT_BEST / found.name
+        if args.local_process_index == 0:
+            shutil.rmtree(target, ignore_errors=True)
+        member.data.gather(None)
         # Rank 0 goes first, because the nodes may share their storage.
-        for has_turn in (args.process_index == 0, args.local_process_index == 0 and args.process_index > 0):
-            if has_turn and source.exists() and (args.process_index == 0 or not target.exists()):
+        for has_turn in (args.process_index == 0, args.local_process_index == 0):
+            if has_turn and source.exists() and not target.exists():
                 try:
-                    shutil.rmtree(target, ignore_errors=True)
                     link_tree(source, target)
                 except OSError as error:
                     logger.warning("%s cannot keep the best checkpoint %s: %s", member, source, error)
@@ -150,7 +151,7 @@ class BestCheckpoint:
         self._move_if_overwritten()
         if improved is not None:
             saved_position(state).update({_SCORE: improved._asdict(), _SHARDING: self._sharding})
-        elif self._inherited and self._inherited.match(f"{_KEPT}/checkpoint-{best_step}"):
+        elif self._inherited and self._inherited.match(f"{KEPT_BEST}/checkpoint-{best_step}"):
             state.best_global_step = None  # Trainer would derive the old path from the step
         try:
             yield
@@ -164,7 +165,7 @@ class BestCheckpoint:
         target = Path(args.output_dir, f"checkpoint-{state.global_step}")
         if self.score is None or target != self._inherited:
             return
-        moved = target.parent / _KEPT / target.name
+        moved = target.parent / KEPT_BEST / target.name
         if args.should_save and target.exists():
             shutil.rmtree(moved, ignore_errors=True)
             moved.parent.mkdir(parents=True, exist_ok=True)
@@ -177,7 +178,12 @@ class BestCheckpoint:
         args, state = self._trainer.args, self._trainer.state
         previous, self._inherited = self._inherited, None
         self.score = improved._replace(checkpoint=os.path.abspath(state.best_model_checkpoint or ""))
-        if previous and previous.parent == Path(args.output_dir, _KEPT) and args.should_save and args.save_total_limit:
+        if (
+            previous
+            and previous.parent == Path(args.output_dir, KEPT_BEST)
+            and args.should_save
+            and args.save_total_limit
+        ):
             shutil.rmtree(previous, ignore_errors=True)
 
     def _inherit(self, score: Score, path: Path) -> None:
@@ -213,7 +219,7 @@ class BestCheckpoint:
 
 
 def _checkpoints_in(directory: Path) -> list[Path]:
-    return [path for place in ("", _KEPT, _KEPT_BEFORE_0_12) for path in (directory / place).glob("checkpoint-*")]
+    return [path for place in ("", KEPT_BEST, _KEPT_BEFORE_0_12) for path in (directory / place).glob("checkpoint-*")]
 
 
 def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict[str, Any]]:

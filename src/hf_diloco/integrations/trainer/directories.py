@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 REPLAY_OUTPUTS = "HF_DILOCO_REPLAY_OUTPUTS"  # replaces output_dir, so a replay never touches the original run's files
 TRAINER_STATE = "trainer_state.json"  # the last file that Trainer writes to a checkpoint
+# This directory holds the best checkpoint if it is another learner's, or if a later process reuses its step number.
+KEPT_BEST = "_best"
 
 _assigned: set[Path] = set()
 

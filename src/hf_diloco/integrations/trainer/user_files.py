@@ -18,7 +18,7 @@ import psutil
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.integrations.shared.results import RECORD, locked, priority
-from hf_diloco.integrations.trainer.directories import is_assigned
+from hf_diloco.integrations.trainer.directories import KEPT_BEST, is_assigned
 from hf_diloco.links.port.token import is_secret_file
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}|_best")
+PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}|{KEPT_BEST}")
 _SAVED_WITH_MODEL = re.compile(
     r".*\.(safetensors|index\.json)|tokenizer.*|chat_template.*|trainer_state\.json"
     r"|(pytorch_model.*|adapter_model|training_args)\.bin|((adapter|generation|\w*processor)_)?config\.json"
