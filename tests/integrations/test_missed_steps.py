@@ -5,6 +5,7 @@ import io
 import json
 import pickle
 from functools import partial
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,10 +15,11 @@ from test_distributed_data import learner, table
 from transformers import TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.trainer.adapter import _call_event
 from hf_diloco.integrations.trainer.missed_steps import MAX_MISSED_STEPS, MissedSteps
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep
+from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.incidents import incident_lines
 
@@ -36,13 +38,17 @@ class Asks(TrainerCallback):
         self.function(state.global_step)
 
 
-def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], is_frozen=False):
+def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], model=None):
     """Send the events of a process that joins at step 40, and return its `MissedSteps`."""
-    handler = CallbackHandler([DefaultFlowCallback()], None, None, None, None)
+    handler = CallbackHandler([DefaultFlowCallback()], model, None, None, None)
     handler.callbacks = list(callbacks)
     state, control = TrainerState(global_step=40 if resumed_at else 0, max_steps=100), TrainerControl()
-    missed = MissedSteps(handler, resumed_at, gather, [torch.zeros(1, requires_grad=not is_frozen)])
+    parameters = ModelParameters(model or torch.nn.Linear(1, 1))
+    member = SimpleNamespace(parameters=parameters, data=SimpleNamespace(gather=gather))
+    missed = MissedSteps(handler, member, range(resumed_at, 40), Hooks())
+    handler.on_train_begin(None, state, control)
     Override(handler, "call_event", partial(_call_event, missed))
+    handler.on_epoch_begin(None, state, control)
     for step in range(41, 41 + num_steps):
         handler.on_step_begin(None, state, control)
         state.global_step += 1
@@ -110,11 +116,14 @@ def test_step_in_a_table_is_shown_but_does_not_stop_the_run_again():
         def __init__(self):
             self.steps = {10: "pause"}
 
+        def on_train_begin(self, args, state, control, model, **kwargs):
+            model.bias.requires_grad_(False)
+
         def on_step_end(self, args, state, control, **kwargs):
             control.should_training_stop = bool(self.steps.pop(state.global_step, None))
 
     callback = Stops()
-    assert restart(callback, is_frozen=True).doubtful_callbacks == ["Stops"]
+    assert restart(callback, model=torch.nn.Linear(1, 1)).doubtful_callbacks == ["Stops"]
     assert not callback.steps
 
 
@@ -198,5 +207,77 @@ def test_new_process_unfreezes_its_layer_or_names_the_layer_and_the_callback(run
     assert layer.weight.requires_grad != is_hidden
     assert [log["step"] for log in trainer.state.log_history if "loss" in log] == list(range(9, 17))
     summary = " ".join(incident_lines(msgspec.convert(second.syncer.status(), Status), None))
-    for text in (caplog.text, summary):
-        assert ("(Asks)" in text, "'layers.0.weight'" in text) == (is_hidden, is_hidden)
+    assert ("(Asks)" in caplog.text, "'layers.0.weight'" in caplog.text) == (is_hidden, is_hidden)
+    assert ("(Asks)" in summary, "'layers.0.weight'" in summary) == (False, is_hidden)
+
+
+@pytest.mark.parametrize("event", ["on_train_begin", "on_epoch_begin", "on_step_begin", "on_step_end"])
+def test_later_events_are_replayed_only_for_the_callback_that_froze(caplog, event):
+    class Thaws(TrainerCallback):
+        def act(self, name, step):
+            assert not vars(self)
+            if name == event and int(step) <= 1:
+                model.bias.requires_grad_(False)
+            if name == "on_step_end" and step == 10:
+                model.bias.requires_grad_(True)
+
+    for name in event, "on_step_end":
+        setattr(Thaws, name, lambda self, args, state, *_, name=name, **kwargs: self.act(name, state.global_step))
+    caplog.set_level("INFO", "hf_diloco")
+    model, saves = torch.nn.Linear(1, 1), Saves(lambda step: step in (10, 43))
+    restart(Thaws(), saves, model=model)
+    assert model.bias.requires_grad
+    assert saves.saved == [43]
+    assert "from global_step 9 to 10 for the callback Thaws" in caplog.text
+    assert "Saves" not in caplog.text
+
+
+def test_replayed_beginning_of_a_step_does_not_repeat_the_save_at_its_end():
+    class WarmsUp(Saves):
+        def on_step_begin(self, args, state, control, **kwargs):
+            self.is_warming_up = state.global_step < 9
+
+    callback = WarmsUp(lambda step: step % 5 == 0)
+    restart(callback)
+    assert callback.saved == [45]
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+@pytest.mark.parametrize(("steps", "num_kept"), [((10,), 0), ((39,), 0), ((40,), 1), ((10, 42), 1)])
+def test_replayed_edit_is_undone_if_the_run_has_passed_its_step(steps, num_kept, is_deferred):
+    class Edits(TrainerCallback):
+        num_edits = 0
+
+        def on_step_begin(self, args, state, control, **kwargs):
+            self.is_due = state.global_step in steps
+            if not is_deferred:
+                self.on_step_end()
+
+        def on_step_end(self, *args, **kwargs):
+            if self.is_due:
+                self.is_due = False
+                self.num_edits += 1
+                model.weight.data = model.weight.data + 1
+                model.frozen.add_(1)
+                model.running_mean = model.running_mean + 1
+                model.unsaved.add_(1)
+
+    model, callback = torch.nn.BatchNorm1d(1), Edits()
+    model.frozen = torch.nn.Parameter(torch.zeros(1), requires_grad=False)
+    model.register_buffer("unsaved", torch.zeros(1), persistent=False)
+    restart(callback, Asks(lambda step: model.bias.data.add_(1)), model=model)
+    assert callback.num_edits == model.unsaved.item() == len(steps)
+    assert [model.weight.item() - 1, model.frozen.item(), model.running_mean.item()] == [num_kept] * 3
+    assert model.bias.item() == 6
+
+
+def test_new_process_does_not_reset_a_trained_layer_again(run):
+    first = run()
+    first.train(learner(first, 0, table(32), num_train_epochs=1))
+    second = run(may_extend=True)
+    trainer = learner(second, 0, table(32), num_train_epochs=2, learning_rate=0.0)
+    callback = Asks(lambda step: step == 3 and trainer.model.layers[2].reset_parameters())
+    trainer.add_callback(callback)
+    second.train(trainer)
+    assert 3 in callback.seen
+    torch.testing.assert_close(second.syncer.model()[0], first.syncer.model()[0])

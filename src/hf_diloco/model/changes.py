@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hf_diloco.core.device_copies import Download
-from hf_diloco.model.stored import Stored, local_shard
+from hf_diloco.model.stored import Stored, is_plain, local_shard
 
 _NUM_SAMPLED_VALUES = 1024  # A tensor with fewer than twice as many is compared whole.
 
@@ -85,8 +85,8 @@ def _start_sampling(tensors: Mapping[str, Tensor]) -> list[_Samples]:
 
 
 def _sample(tensor: Tensor) -> Tensor | None:
-    """Return evenly spaced values in fp32, or None if the tensor is not a plain array, as a quantized weight is not."""
-    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout != torch.strided or tensor.is_quantized:
+    """Return evenly spaced values in fp32, or None if the tensor is not a plain array."""
+    if not is_plain(tensor):
         return None
     values = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
 

@@ -288,6 +288,11 @@ class ModelParameters:
         self.undo_rescaling()
         return {name: stored for name, stored, _ in self._all_auxiliary()}
 
+    def run_tensors(self) -> dict[str, Stored]:
+        """Return all tensors that the run stores, whether it trains them or not."""
+        self.undo_rescaling()
+        return {name: stored for name, stored, _ in self._saved_auxiliary()} | self._trainable
+
     def read_auxiliary(self, tensors: Mapping[str, Stored]) -> Callable[[], dict[str, Tensor]]:
         """Take a snapshot of some :meth:`auxiliary_tensors`, like :meth:`read`. Only rank 0 calls the result."""
         return start_reading(tensors, self._gathering, self._snapshots)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 import tempfile
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from io import FileIO
 
 import torch
 from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.model.stored import Stored, is_plain, local_shard
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +40,8 @@ class Stash(ExitStack):
             except OSError as error:
                 self._has_failed = True
                 logger.warning(
-                    "Could not write the local parameters to a temporary file (%s), so they stay in memory during "
-                    "evaluation. Set TMPDIR to a disk with room for the model in fp32.",
+                    "Could not write the local parameters to a temporary file (%s), so they stay in memory. "
+                    "Set TMPDIR to a disk with room for the model in fp32.",
                     error,
                 )
         copy = tensor.detach().to("cpu", copy=True)
@@ -62,6 +63,19 @@ class Stash(ExitStack):
             return loaded
 
         return load
+
+
+@contextmanager
+def undoing_writes(tensors: Callable[[], Mapping[str, Stored]]) -> Iterator[None]:
+    """Restore this rank's part of some tensors after a block. They are looked up again, in case it replaces one."""
+    with Stash() as stash:
+        shards = {name: local_shard(stored.tensor) for name, stored in tensors().items()}
+        backups = {(name, shard.shape): stash.put(shard) for name, shard in shards.items() if is_plain(shard)}
+        yield
+        for name, stored in tensors().items():
+            shard = local_shard(stored.tensor)
+            if load := backups.get((name, shard.shape)):
+                shard.data.copy_(load())
 
 
 def _transfer(move: Callable[[memoryview], int | None], tensor: Tensor) -> None:

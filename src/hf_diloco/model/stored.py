@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from hf_diloco.errors import UnsupportedError
@@ -204,6 +204,11 @@ def local_shard(tensor: Tensor) -> Tensor:
     """Return the values that this rank stores of a tensor, which may be a DTensor or partitioned by ZeRO-3."""
     held: Tensor = getattr(tensor, "ds_tensor", tensor)
     return held.to_local() if isinstance(held, DTensor) else held
+
+
+def is_plain(tensor: Tensor) -> bool:
+    """Return whether a tensor is an ordinary array, as a quantized weight is not."""
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not tensor.is_quantized
 
 
 def checksum(tensor: Any) -> int:

@@ -4,24 +4,31 @@ A callback may freeze a layer at step 0 and unfreeze it at step 10. If its proce
 0, 41, 42, 43. During the same steps, that callback sees 0, 10, 11, 43. Only its step events see these counts, so logs,
 checkpoints and the other callbacks follow the run, and no event is added.
 
-Only ``on_step_begin`` is watched for such steps. In the later events, callbacks save, evaluate and record the count, so
-they need a plain integer, and must not overwrite the results of step 10. Those events are watched only while the
-process keeps parameters frozen that the run trains.
+Only ``on_step_begin`` is replayed. In the later events, callbacks save, evaluate and record the count, so they need a
+plain integer, and must not overwrite the results of step 10. Those events are replayed only for a callback that has
+itself frozen a parameter. What a callback writes into the model in a replayed step is undone, because the run's model
+already has that edit.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
 from transformers import TrainerCallback, TrainerState
 from transformers.trainer_callback import CallbackHandler
 
+from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep, save_plain_steps
+from hf_diloco.model.stash import undoing_writes
+
+logger = logging.getLogger(__name__)
 
 STEP_EVENTS = ("on_step_begin", "on_substep_end", "on_pre_optimizer_step", "on_optimizer_step", "on_step_end")
 # A callback that has missed more steps than this is taken to be periodic.
@@ -73,31 +80,24 @@ class CatchUp:
 
 
 class MissedSteps:
-    """Watches the script's callbacks during the first steps of a process that skips steps. Create it on all ranks.
+    """Watches the callbacks during the first steps of a process that skips steps. Create it on all ranks."""
 
-    Args:
-        handler: Trainer's callback handler.
-        resumed_at: Trainer's count before the skipped steps.
-        gather: A function that returns the values of all ranks. Rank 0 may be the only one to compare the count.
-        trained: The parameters that the run trains.
-    """
-
-    def __init__(
-        self,
-        handler: CallbackHandler,
-        resumed_at: int,
-        gather: Callable[[Any], list[Any]],
-        trained: Collection[Tensor],
-    ) -> None:
+    def __init__(self, handler: CallbackHandler, member: Membership, skipped: range, hooks: Hooks) -> None:
         self.is_done = False
         self.handler = handler
-        self._resumed_at = resumed_at
-        self._gather = gather
-        self._trained = trained
+        self._member = member
+        self._skipped = skipped
+        self._trained = member.parameters.trainable.values()
+        self._freezers: set[int] = set()
         self._keys: dict[int, _Key] = {}
         self._catch_ups: dict[_Key, CatchUp] = {}
         self._comparisons: defaultdict[_Key, Comparisons] = defaultdict(Comparisons)
         self._has_begun = False
+        # Trainer is in the middle of `on_train_begin`, so that event does not pass through `deliver`.
+        self._first_hooks = hooks.enter_context(Hooks())
+        for callback in filter(acts_on_steps, handler.callbacks):
+            hook = self._first_hooks.enter_context(Hooks())
+            hook.override(callback, "on_train_begin", partial(self._on_train_begin, callback, hook))
 
     @property
     def doubtful_callbacks(self) -> list[str]:
@@ -108,7 +108,8 @@ class MissedSteps:
         """Choose the step that each callback sees next."""
         if self.is_done:
             return
-        for of_rank in self._gather(dict(self._comparisons)):
+        # Rank 0 may be the only one to compare the count.
+        for of_rank in self._member.data.gather(dict(self._comparisons)):
             for key, comparisons in of_rank.items():
                 self._catch_ups[key].record(comparisons)
         self._comparisons.clear()
@@ -124,34 +125,61 @@ class MissedSteps:
             name = type(callback).__name__
             self._keys[id(callback)] = name, counts[name]
             counts[name] += 1
-        for keys in self._gather(list(self._keys.values())):
-            self._catch_ups.update({key: CatchUp(step, self._resumed_at) for key in keys})
+        for keys in self._member.data.gather(list(self._keys.values())):
+            self._catch_ups.update({key: CatchUp(step, self._skipped.start) for key in keys})
 
     def deliver(self, callback: TrainerCallback, event: str, state: TrainerState, send: Callable[..., None]) -> None:
         """Call ``send`` with the count that a callback sees in an event, and with whether it ``may_stop`` training."""
+        self._first_hooks.close()
         if event in STEP_EVENTS and not self._has_begun:
             self._begin(state.global_step)
         key = self._keys.get(id(callback)) if event in STEP_EVENTS else None
-        # Callbacks recognize the last step by its count.
-        if key is None or self._catch_ups[key].is_done or state.global_step >= state.max_steps:
-            send(state.global_step)
-            return
+        with self._noting_freezes(callback):
+            # Callbacks recognize the last step by its count.
+            if key is None or self._catch_ups[key].is_done or state.global_step >= state.max_steps:
+                send(state.global_step)
+            else:
+                self._replay(callback, event, state.global_step, send)
+
+    def _replay(self, callback: TrainerCallback, event: str, count: int, send: Callable[..., None]) -> None:
+        key = self._keys[id(callback)]
         catch_up, comparisons = self._catch_ups[key], self._comparisons[key]
-        num_ended = int(event == "on_step_end")
-        count = catch_up.step + num_ended
-        is_watched = event == "on_step_begin" or not all(parameter.requires_grad for parameter in self._trained)
+        num_ended, is_first_event = int(event == "on_step_end"), event == "on_step_begin"
+        has_frozen = id(callback) in self._freezers
+        is_watched = is_first_event or (has_frozen and not all(one.requires_grad for one in self._trained))
+        is_behind = catch_up.step + num_ended < count
+        if is_behind and is_first_event:
+            text = "%s replays the step from global_step %d to %d for the callback %s"
+            logger.info(text, self._member, catch_up.step, catch_up.step + 1, key[0])
+        if is_first_event or has_frozen:
+            count = catch_up.step + num_ended
+        # This covers all events, because `on_step_begin` may only set a flag for a later one.
+        may_repeat_edit = is_behind and catch_up.step in self._skipped and _has_own_code(callback, event)
         asked = Comparisons()
-        # A callback is most likely to store the count of the step that it has waited for, so that is a plain integer.
-        if is_watched and not catch_up.is_awaited:
-            _send_watched(send, WatchedStep(count, catch_up.step, asked))
-        else:
-            # The run has continued beyond an awaited step, for example because the user has resumed it after a stop.
-            send(count, may_stop=not catch_up.is_awaited)
+        with undoing_writes(self._member.parameters.run_tensors) if may_repeat_edit else nullcontext():
+            # A callback is most likely to store the count of the step that it has waited for, so that is a plain int.
+            if is_watched and not catch_up.is_awaited:
+                _send_watched(send, WatchedStep(count, catch_up.step, asked))
+            else:
+                # The run has continued beyond an awaited step, for example because the user has resumed it.
+                send(count, may_stop=not catch_up.is_awaited)
         if asked.is_incomplete:
             asked.equal.update(step - num_ended for step in _listed_steps(callback))
         comparisons.equal |= asked.equal
         comparisons.below |= asked.below
         comparisons.is_incomplete |= asked.is_incomplete or (not is_watched and _has_own_code(callback, event))
+
+    def _on_train_begin(self, callback: TrainerCallback, hook: Hooks, call: Any, *args: Any, **kwargs: Any) -> Any:
+        hook.close()  # The callback may copy or store its attributes.
+        with self._noting_freezes(callback):
+            return call(*args, **kwargs)
+
+    @contextmanager
+    def _noting_freezes(self, callback: TrainerCallback) -> Iterator[None]:
+        thawed = [parameter for parameter in self._trained if parameter.requires_grad]
+        yield
+        if not all(parameter.requires_grad for parameter in thawed):
+            self._freezers.add(id(callback))
 
 
 def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:

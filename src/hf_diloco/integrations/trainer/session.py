@@ -64,10 +64,8 @@ class TrainerSession:
         self.data = TrainerData(trainer, member, hooks, ends_epochs=ends_epochs) if feed else None
         self.epochs = RunEpochs(member) if feed else None
         self.unused_pass = UnusedPass(dataloader, feed, hooks) if feed else None
-        self.missed_steps = None
-        if self.num_to_skip:
-            trained = member.parameters.trainable.values()
-            self.missed_steps = MissedSteps(trainer.callback_handler, state.global_step, member.data.gather, trained)
+        skipped = range(state.global_step, state.global_step + self.num_to_skip)
+        self.missed_steps = MissedSteps(trainer.callback_handler, member, skipped, hooks) if skipped else None
         self.warnings = StepWarnings(trainer, member, self.missed_steps)
         self.last_step = LastStep(member)
         self.loss = RecentLoss(trainer)

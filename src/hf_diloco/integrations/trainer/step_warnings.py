@@ -53,8 +53,9 @@ class StepWarnings:
 
     def before_end(self) -> None:
         """Tell the syncer about the parameters that have stayed frozen until the end."""
-        if self._frozen and not self._is_catching_up:
-            self._report(self._describe_frozen())
+        learner = self._member.learner
+        if self._frozen and not self._is_catching_up and isinstance(learner, Leader):
+            learner.reports.send(ScriptWarning(text=self._describe_frozen()))
 
     def _check_restart(self) -> None:
         if self._frozen:
@@ -65,7 +66,6 @@ class StepWarnings:
                 f"({', '.join(names)}) waits for an exact step, it may have missed that step. {_REMEDY}"
             )
             logger.warning("%s %s", self._member, text)
-            self._report(text)
 
     def _describe_frozen(self) -> str:
         others = f" and {len(self._frozen) - 1:,} more" if len(self._frozen) > 1 else ""
@@ -73,10 +73,6 @@ class StepWarnings:
             f"A process that joined mid-run keeps parameters frozen that the run trains ({self._frozen[0]!r}{others}). "
             f"If the script unfreezes them at an exact step or epoch, it may have missed that point. {_REMEDY}"
         )
-
-    def _report(self, text: str) -> None:
-        if isinstance(self._member.learner, Leader) and not self._member.has_ended:
-            self._member.learner.reports.send(ScriptWarning(text=text))
 
     def _check_steps(self) -> None:
         state, position = self._trainer.state, self._member.position
