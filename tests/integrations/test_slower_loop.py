@@ -1,6 +1,7 @@
 """Tests for a loop that has steps left when the others have completed the recipe."""
 
 import copy
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -72,18 +73,41 @@ def test_loop_ends_at_the_first_update_of_its_average_and_is_told(script, capsys
     assert WARNING not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("num_missed", "step_seconds", "gives_up"),
-    [(NUM_STEPS // 10 + 1, 60, True), (NUM_STEPS // 10, 60, False), (NUM_STEPS // 2, 0.5, False)],
-)
-def test_restarted_loop_ends_unless_its_last_step_is_near(
-    script, scripted, monkeypatch, capsys, num_missed, step_seconds, gives_up
+@pytest.mark.parametrize("step_seconds", [60, 0.5])
+def test_restarted_loop_reaches_its_last_step_and_announces_a_long_wait(
+    script, scripted, monkeypatch, capsys, step_seconds
 ):
-    monkeypatch.setattr(scripted, "starts_at", num_missed)
-    scripted.ends_at = num_missed + 1
+    monkeypatch.setattr(scripted, "starts_at", NUM_TRAINED - 1)
     monkeypatch.setattr(after_run, "time", SimpleNamespace(monotonic=lambda: len(script.rates) * step_seconds))
     train_and_exit(script, num_epochs=1)
-    # The loop trains one step, and takes four more to measure their time.
-    assert len(script.rates) == (1 + 4 if gives_up else NUM_STEPS)
+    assert len(script.rates) == NUM_STEPS
     assert all((parameter == 0.25).all() for parameter in script.model.parameters())
-    assert (WARNING in capsys.readouterr().err) == gives_up
+    printed = capsys.readouterr().err
+    assert WARNING not in printed
+    # The loop trains one step, and takes two more to measure their time.
+    for text in "15 steps left, which take about 0:15:00", "already saved", "resume from a checkpoint":
+        assert printed.count(text) == (step_seconds == 60)
+
+
+@pytest.mark.parametrize(
+    ("names", "earlier_steps", "kept"),
+    [
+        (["step_6", "step_12", "step_18"], [6, 12, 18], ["step_6", "step_12"]),
+        (["6/state", "12/state", "18/state"], [6, 12], ["6/state", "12/state"]),
+        (["epoch_0", "epoch_1", "epoch_2"], [7, 14], ["epoch_0", "epoch_1"]),
+        (["latest", "latest", "latest"], [6], []),
+        (["gpt2"], [12], []),
+    ],
+)
+def test_idle_steps_keep_earlier_checkpoints(script, scripted, tmp_path, names, earlier_steps, kept):
+    def save():
+        if name := name_at.get(len(script.rates)):
+            assert script.accelerator.save_state(tmp_path / name) == tmp_path / name
+
+    name_at = dict(zip((6, 12, 18), names, strict=False))
+    for name, step in zip(names, earlier_steps, strict=False):
+        (tmp_path / name / "learner-0-state").mkdir(parents=True)
+        (tmp_path / name / "learner-0-state/hf_diloco.json").write_text(json.dumps({"num_updates": step}))
+    scripted.ends_at = 2
+    train_and_exit(script, save, num_epochs=1)
+    assert [name for name in names if not (tmp_path / name / "learner-0-state/model.safetensors").exists()] == kept

@@ -91,7 +91,7 @@ class DividedAccumulation:
         self._num_left_out = max(num_batches - count, 0)
         self._num_added = max(count - num_batches, 0)
         self.num_spare_batches += self._num_left_out
-        # With the mean, a batch counts the same in steps of different sizes.
+        # Steps alternate in size. Dividing by their mean size instead of by `count` gives all batches the same weight.
         self._loss_factor = num_batches / schedule.mean_part(num_batches)
 
     def _wanted_share(self) -> float:

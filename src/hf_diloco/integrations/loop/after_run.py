@@ -7,8 +7,7 @@ gradients of that step. The script thus reaches its end quickly, with the final 
 twice as many discarded steps as the one before, so that the loop needs few epochs to reach its step count.
 
 With a recipe by steps, a loop may save at its last step, so the dataloader yields batches until it has got there. These
-steps would erase a moving average of the weights, so they end as soon as the script updates one. They also end
-if they would take long only because the script has restarted its count. A save after the loop is then still reached.
+steps would erase a moving average of the weights, so they end as soon as the script updates one.
 
 A slow or restarted learner may have most of those steps left. If the learners of `hf-diloco launch` share their
 directories, such a learner exits as soon as another one has saved the result and completed the script.
@@ -21,6 +20,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -36,7 +36,6 @@ from hf_diloco.integrations.shared.refusals import say, say_once
 from hf_diloco.integrations.shared.saves import shares_directory
 
 _MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
-_NUM_TIMED_STEPS = 3  # a single one may include an evaluation
 
 
 class AfterRun:
@@ -49,7 +48,6 @@ class AfterRun:
     def __init__(self, setup: LoopSetup, hooks: Hooks, run_key: str = "") -> None:
         self.has_saved = False  # the final global model
         self.keeps_average = False
-        self.is_far_from_end = False  # The script's remaining steps would take long.
         self._copies: WeightCopies | None = None
         self.inner = inner_optimizer(setup.optimizer)
         self._setup = setup
@@ -58,7 +56,6 @@ class AfterRun:
         self._marker = Path(marker) if marker and run_key and shares_directory() else None
         self._last_step_at: float | None = None
         self._step_seconds = math.inf  # of the fastest step, because others include evaluations
-        self._num_timed_steps = 0
         self._has_announced_steps = False
         self._buffers = [(buffer, buffer.clone()) for buffer in setup.model.buffers()]
         self._is_deepspeed = setup.accelerator.distributed_type == DistributedType.DEEPSPEED
@@ -73,13 +70,8 @@ class AfterRun:
         yield from islice(own_batches(), num_batches)
         self._setup.dataloader.end()
 
-    def batches_until_last_step(
-        self, own_batches: OwnBatches, session: LoopSession, *, may_give_up: bool
-    ) -> Iterator[Any]:
-        """Yield batches until the script has counted all its steps or has updated a moving average.
-
-        With ``may_give_up``, also stop if those steps would take long.
-        """
+    def batches_until_last_step(self, own_batches: OwnBatches, session: LoopSession) -> Iterator[Any]:
+        """Yield batches until the script has counted all its steps or has updated a moving average."""
         accelerator, budget = self._setup.accelerator, session.budget
         copies = self._copies = self._copies or WeightCopies(self._setup.model)
         is_divisible = session.accumulation is not None and session.accumulation.is_divisible
@@ -97,7 +89,7 @@ class AfterRun:
                     continue
                 has_stepped = True
                 self.keeps_average = any(gather_object([copies.have_changed()]))
-                if self.keeps_average or budget.num_left <= 0 or (may_give_up and self.is_far_from_end):
+                if self.keeps_average or budget.num_left <= 0:
                     self._setup.dataloader.end()
                     return
 
@@ -117,10 +109,12 @@ class AfterRun:
         is_slow = self._setup.accelerator.is_main_process and num_steps_left * self._step_seconds > _MAX_IDLE_SECONDS
         if is_slow and not self._has_announced_steps:
             self._has_announced_steps = True
-            say(f"this loop has up to {num_steps_left:,} steps left. The result is already in RUN_DIR/model.")
-        self._num_timed_steps += 1
-        is_slow, exits = broadcast_object_list([is_slow, is_slow and self._is_result_saved()])
-        self.is_far_from_end = is_slow and self._num_timed_steps >= _NUM_TIMED_STEPS
+            duration = timedelta(seconds=round(num_steps_left * self._step_seconds))
+            say(
+                f"this loop has up to {num_steps_left:,} steps left, which take about {duration}. The model is already "
+                "saved in RUN_DIR/model. To avoid such steps after a restart, resume from a checkpoint."
+            )
+        (exits,) = broadcast_object_list([is_slow and self._is_result_saved()])
         if exits:
             say("this learner skips the rest of the script, because another one has completed it and saved the result.")
             raise SystemExit(0)

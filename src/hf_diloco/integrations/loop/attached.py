@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -35,7 +36,14 @@ from hf_diloco.integrations.loop.training import AttachedTraining
 from hf_diloco.integrations.shared.connection import become_learner
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.refusals import is_earlier_stage, is_training_step, reject, reject_loop, say_once
+from hf_diloco.integrations.shared.refusals import (
+    is_earlier_stage,
+    is_training_step,
+    reject,
+    reject_loop,
+    say,
+    say_once,
+)
 from hf_diloco.integrations.shared.scores import report_logged_loss
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_loop_parallelism
@@ -301,6 +309,9 @@ class AttachedLoop:
     def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         training = self.training
         state = training.state_dict() if training else self._loaded or {"num_updates": 0}
+        if training and training.is_idling and self._checkpoints.is_earlier(self._accelerator, output_dir, state):
+            say(f"{output_dir} is kept as it was saved during training, because this step has trained nothing.")
+            return Path(output_dir)
         return self._checkpoints.save(
             self._accelerator, lambda path: save_state(path, *args, **kwargs), output_dir, state
         )

@@ -18,7 +18,7 @@ from typing import Any
 
 from accelerate import Accelerator
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils import gather_object
+from accelerate.utils import DistributedType, gather_object
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.loop import state_directories as states
@@ -84,6 +84,27 @@ class LoopCheckpoints:
         finally:
             settings.automatic_checkpoint_naming = automatic is not None
         return checkpoint
+
+    def is_earlier(self, accelerator: Accelerator, output_dir: Any, state: dict[str, Any]) -> bool:
+        """Return whether an earlier process has saved this step or epoch there. A path such as ``latest`` moves on."""
+        if _automatic_directory(accelerator):
+            return False
+        checkpoint = Path(output_dir)
+        match = _NUMBERED.fullmatch(checkpoint.name)
+        series = _numbered(checkpoint.parent, match[1]) if match else []
+        is_in_series = any(self._trained_step(other, state) for other in series if other != checkpoint)
+        step = self._trained_step(checkpoint, state)
+        is_kept: bool = step == state["num_updates"] or (is_in_series and step > state["num_updates"])
+        # The ranks of a sharded model save together, although a replaced node has no checkpoints.
+        is_sharded = accelerator.distributed_type in (DistributedType.FSDP, DistributedType.DEEPSPEED)
+        return any(gather_object([is_kept])) if is_sharded else is_kept
+
+    def _trained_step(self, checkpoint: Path, state: dict[str, Any]) -> int:
+        """Return the script's step in a checkpoint from before the end of this run, or else 0."""
+        saved = _read(states.own_state(checkpoint, self.learner_id) / states.STATE_FILE)
+        is_final = saved.get("holds_global") and saved.get("run_key") == state["run_key"]
+        relation = self._ancestry.relation(saved.get("run_key", ""), saved.get("global_step", 0))
+        return saved.get("num_updates", 0) if relation is Relation.OWN and not is_final else 0
 
     def check_renamed(self) -> None:
         """Stop the script if its last checkpoint was renamed in a shared directory. Call this between batches."""

@@ -33,9 +33,6 @@ from hf_diloco.integrations.shared.refusals import is_training_step, reject, rej
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.processes.target import LOOP_ATTACHED
 
-# A loop that has missed at most this share of the run still takes all its steps, however long they take.
-_MAX_MISSED_SHARE = 0.1
-
 
 class AttachedTraining:
     """Joins the run and synchronizes with the syncer after each optimizer step of an unmodified Accelerate loop.
@@ -132,6 +129,7 @@ class AttachedTraining:
         self._depth = 0  # nesting depth of backward and step calls
         self._reports_save = accelerator.is_main_process
         self._num_passes = 0
+        self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
         self._saved_after = 0  # this many of them, if the script's last save was during the run
         self._num_missed = member.learner.global_step if loaded is None else 0  # steps of the run
@@ -180,6 +178,11 @@ class AttachedTraining:
         return self.dataloader not in self._reading
 
     @property
+    def is_idling(self) -> bool:
+        """Whether the loop has taken steps since the run ended, and has not reached its last one."""
+        return self._after_run is not None and self._finished_at < self.num_updates < self.contract.planned_updates
+
+    @property
     def _is_past_plan(self) -> bool:
         return self.num_updates >= self.contract.planned_updates
 
@@ -226,10 +229,7 @@ class AttachedTraining:
             return
         num_extra_passes = self._num_passes - self.contract.planned_passes
         if self._position.counts_recipe_steps and not self._is_past_plan and not after_run.keeps_average:
-            has_lost_count = self._num_missed > _MAX_MISSED_SHARE * self.contract.planned_updates
-            # A script that begins further passes ends only at its last step.
-            may_give_up = has_lost_count and num_extra_passes <= 0
-            yield from after_run.batches_until_last_step(own_batches, self.session, may_give_up=may_give_up)
+            yield from after_run.batches_until_last_step(own_batches, self.session)
         # A learner that received no data in the last epochs must not reread examples that others trained on.
         elif is_new_pass and (num_extra_passes > 0 or not self.contract.starts_with_run):
             yield from after_run.batches(own_batches, num_extra_passes)
@@ -452,6 +452,7 @@ class AttachedTraining:
             self.session.finish()
         finally:
             self.session.close()
+        self._finished_at = self.num_updates
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
         if self._num_missed and self._accelerator.is_main_process:
