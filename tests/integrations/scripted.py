@@ -75,9 +75,7 @@ class ScriptedLearner:
         with torch.no_grad():
             for parameter in self.parameters.trainable.values():
                 parameter.fill_(0.25)
-
-    def watch_final_state(self):
-        return dict
+        self.checksums = self.parameters.checksums()
 
     def wait_for_leader(self):
         pass

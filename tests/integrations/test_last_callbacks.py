@@ -6,10 +6,12 @@ from safetensors.torch import load_file
 from test_distributed_data import learner, table
 from test_trainer_steps import AfterStep
 from trainers import DEADLINE_SECONDS, adapter
+from transformers import TrainerCallback
 
 from hf_diloco.core import auxiliary
 from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer import service
+from hf_diloco.syncer.export.model_directory import export_checkpoint
 from hf_diloco.syncer.learners.amendments import Amendments
 
 pytestmark = [pytest.mark.conformance, pytest.mark.fast]
@@ -63,7 +65,7 @@ def test_last_writes_reach_the_model_the_checkpoint_and_the_mirror(
 
 
 @pytest.mark.parametrize("has_state", [False, True])
-def test_unchanged_model_is_saved_once_and_awaited_only_if_it_has_state(run, monkeypatch, has_state):
+def test_unchanged_model_is_saved_once(run, monkeypatch, has_state):
     amended = []
     monkeypatch.setattr(service, "amend_latest", lambda *arguments: amended.append(arguments))
     run = run()
@@ -73,16 +75,68 @@ def test_unchanged_model_is_saved_once_and_awaited_only_if_it_has_state(run, mon
     holds_global = AfterStep(trainer, lambda state: adapter(trainer).member.holds_global)
     is_connected = AfterStep(trainer, lambda state: 0 in run.hub._up)
     run.train(trainer)
-    assert (holds_global.results, is_connected.results, amended) == ([False, True], [True, has_state], [])
+    assert (holds_global.results, is_connected.results, amended) == ([False, True], [True, True], [])
 
 
-def test_learner_finishes_after_a_callback_that_masks_trained_weights(run):
-    run = run()
-    trainer = with_state(learner(run, 0, table(16), max_steps=3))
-    AfterStep(trainer, lambda state: trainer.model.layers[0].weight.data[0].zero_())
-    has_ended = AfterStep(trainer, lambda state: adapter(trainer).member.has_ended)
+def prune(model):
+    model.layers[0].weight.data[0].zero_()
+
+
+@pytest.mark.parametrize(
+    ("add", "has_state", "eval_strategy"),
+    [(at_last_step, True, "epoch"), (at_last_step, False, "no"), (AfterStep, True, "no")],
+)
+def test_edit_of_trained_weights_is_saved_exactly(run, tmp_path, caplog, add, has_state, eval_strategy):
+    run = run(save_every=3)
+    trainer = learner(run, 0, table(16), max_steps=3, eval_strategy=eval_strategy)
+    add(with_state(trainer) if has_state else trainer, lambda _: prune(trainer.model))
+    holds_global = AfterStep(trainer, lambda state: adapter(trainer).member.holds_global)
     run.train(trainer)
-    assert has_ended.results == [False, False, False]
+    assert holds_global.results == [False, False, True]
+    assert not trainer.model.layers[0].weight[0].any()
+    export_checkpoint(run_at_step(run.directory, 3), tmp_path / "export")
+    for tensors in exported(run), load_file(tmp_path / "export/model.safetensors"):
+        torch.testing.assert_close(tensors, dict(trainer.model.state_dict()), rtol=0, atol=0)
+    assert WARNING not in caplog.text
+
+
+def test_edit_does_not_hide_the_training_of_an_extension(run):
+    first = run()
+    trainer = learner(first, 0, table(16), max_steps=2)
+    at_last_step(trainer, prune)
+    first.train(trainer)
+    second = run(may_extend=True)
+    trainer = learner(second, 0, table(16), max_steps=6)
+    second.train(trainer)
+    torch.testing.assert_close(exported(second), dict(trainer.model.state_dict()), rtol=0, atol=0)
+
+
+def test_weights_that_are_swapped_for_the_last_evaluation_are_not_saved(run, caplog):
+    class Swaps(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            if control.should_evaluate:
+                self.weight = model.layers[0].weight.detach().clone()
+                prune(model)
+
+        def on_evaluate(self, args, state, control, model, **kwargs):
+            model.layers[0].weight.data.copy_(self.weight)
+
+    run, swaps = run(), Swaps()
+    trainer = learner(run, 0, table(16), max_steps=2, eval_strategy="steps", eval_steps=2)
+    trainer.add_callback(swaps)
+    run.train(trainer)
+    assert torch.equal(exported(run)["layers.0.weight"], swaps.weight)
+    assert WARNING not in caplog.text
+
+
+def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog):
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    at_last_step(trainer, lambda model: (prune(model), model.layers[2].bias.data.fill_(torch.nan)))
+    run.train(trainer)
+    assert exported(run)["layers.2.bias"].isfinite().all()
+    assert not exported(run)["layers.0.weight"][0].any()
+    assert "'layers.2.bias' at the last step" in caplog.text
 
 
 def test_learner_warns_if_the_syncer_fails_between_the_upload_and_the_second_save(run, monkeypatch, caplog):

@@ -27,7 +27,6 @@ from hf_diloco.learner.step_scaling import StepScaling
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.model.stash import Stash
-from hf_diloco.model.stored import checksum
 from hf_diloco.model.zero import check_masters
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
@@ -88,7 +87,7 @@ class Rank:
         self._evaluates = False
         self._holds_published = False  # within `published`
         self._has_caught_up = False  # since the last boundary
-        self._checksums: dict[str, int] = {}  # by parameter name, after the last restore
+        self.checksums: dict[str, int] = {}  # of the weights that `put_back` accepts
 
     @property
     def global_step(self) -> int:
@@ -202,7 +201,7 @@ class Rank:
     def restore(self) -> None:
         """Write the most recently received global parameters into the model."""
         self._write(self._value, self._parameters.reset_)
-        self._checksums = {name: checksum(tensor) for name, tensor in self._parameters.trainable.items()}
+        self.checksums = self._parameters.checksums()
 
     def _end_drain(self, *, may_depart: bool = False, loads_global: bool = False) -> bool:
         """Carry out the decisions of rank 0 after the last merges of a preemption, and return ``may_depart``."""
@@ -213,17 +212,10 @@ class Rank:
 
     def put_back(self) -> list[str]:
         """Revert any weight changes made since :meth:`restore`, and return the names of the changed local tensors."""
-        self._parameters.undo_rescaling()
-        trainable = self._parameters.trainable.items()
-        changed = [name for name, tensor in trainable if checksum(tensor) != self._checksums[name]]
+        changed = [name for name, value in self._parameters.checksums().items() if value != self.checksums[name]]
         if self._ranks.any(bool(changed)):
             self.restore()
         return changed
-
-    def watch_final_state(self) -> Callable[[], dict[str, Tensor]]:
-        """Return a function that reads the buffers and frozen parameters that change after ``finish``."""
-        assert self._auxiliary_watcher is not None
-        return self._auxiliary_watcher.watch_final_state()
 
     def wait_for_leader(self) -> None:
         """Wait for rank 0 here, instead of in the script's next collective operation."""

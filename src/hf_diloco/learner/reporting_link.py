@@ -2,7 +2,7 @@
 
 Trainer evaluates for the last time after its learner has received the final model and left the run. That evaluation is
 often the best one, so the connection stays open for it. The learner takes no further part in the protocol meanwhile.
-The connection also stays open for what the last callbacks write into frozen parameters.
+The connection also stays open for what the last callbacks write into the model.
 """
 
 from __future__ import annotations
@@ -46,14 +46,16 @@ class ReportingLink:
         self._report = report
         self._link.send(report)
         if report.latest is not None and report.latest.model == "final":
-            self.end()
+            self.expects_last_evaluation = False
+            if not self.expects_amendment:
+                self.end()
 
     def amend(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
         """Upload changed tensors after the goodbye, and return whether they are saved. Without any, do not wait."""
         is_saved, nothing = True, torch.empty(0, dtype=torch.uint8)
         if values:
             logger.info(
-                "The last callbacks have changed %d frozen parameters. Waiting until all learners have finished and "
+                "The last callbacks have changed %d tensors. Waiting until all learners have finished and "
                 "the syncer has saved the change. Press Ctrl-C to stop waiting.",
                 len(values),
             )
@@ -62,6 +64,7 @@ class ReportingLink:
             is_saved = has_arrived and self._deliver(ms.Amended(), nothing, interrupted)
         elif self._stays_open:
             self._link.send(ms.Amended(), nothing)
+        self.expects_amendment = False
         if not self.expects_last_evaluation:
             self.end()
         return is_saved

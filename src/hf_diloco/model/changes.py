@@ -5,8 +5,7 @@ It compares a sample of each tensor, because PyTorch's version counters miss the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import torch
@@ -52,24 +51,6 @@ class ChangeDetector:
             for name, bits in self._pending.pop(0).bits().items():
                 if not torch.equal(bits, self._initial[name]):
                     self.changed.add(name)
-
-
-class EditDetector:
-    """Finds out whether certain sections of a script change any of some tensors on this rank."""
-
-    def __init__(self) -> None:
-        self._pairs: list[tuple[_Samples, _Samples]] = []
-
-    @contextmanager
-    def watching(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
-        """Sample the tensors before and after a section."""
-        before = _start_sampling(tensors)
-        yield
-        self._pairs += zip(before, _start_sampling(tensors), strict=False)
-
-    def has_found_edit(self) -> bool:
-        """Wait for the samples, and compare them."""
-        return not all(torch.equal(before.download.result(), after.download.result()) for before, after in self._pairs)
 
 
 def _start_sampling(tensors: Mapping[str, Tensor]) -> list[_Samples]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -33,7 +33,7 @@ from hf_diloco.model.parallelism import check_parallelism, repeats_batch, splits
 from hf_diloco.model.regions import Region
 from hf_diloco.model.residuals import residual_names
 from hf_diloco.model.snapshots import Snapshot, Snapshots
-from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
+from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor, checksum
 from hf_diloco.model.whole_reads import start_reading
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
 from hf_diloco.protocol.messages import DIGEST_PREFIX
@@ -195,6 +195,11 @@ class ModelParameters:
             for stored, rows, part in self._held(fragment, value):
                 stored.reset(rows, stored.held.select(upload(part, stored.tensor.device)))
 
+    def checksums(self) -> dict[str, int]:
+        """Return a checksum of this rank's part of each trainable tensor. This waits for the device."""
+        self.undo_rescaling()
+        return {name: checksum(tensor) for name, tensor in self.trainable.items()}
+
     def copies(self) -> list[Tensor]:
         """Return the local shards of all weight copies in the optimizer state."""
         copies = [copy.detach() for stored in self._trainable.values() for copy in stored.copies]
@@ -292,6 +297,11 @@ class ModelParameters:
         """Return all tensors that the run stores, whether it trains them or not."""
         self.undo_rescaling()
         return {name: stored for name, stored, _ in self._saved_auxiliary()} | self._trainable
+
+    def read_whole(self, names: Container[str]) -> dict[str, Tensor]:
+        """Return CPU copies of some :meth:`run_tensors` on rank 0, and nothing on other ranks."""
+        values = {name: stored.whole() for name, stored in self.run_tensors().items() if name in names}
+        return {name: value for name, value in values.items() if value is not None}
 
     def read_auxiliary(self, tensors: Mapping[str, Stored]) -> Callable[[], dict[str, Tensor]]:
         """Take a snapshot of some :meth:`auxiliary_tensors`, like :meth:`read`. Only rank 0 calls the result."""

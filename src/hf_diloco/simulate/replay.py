@@ -72,7 +72,7 @@ class _Learner:
     recorded: LearnerProcess
     is_connected: bool = False
     is_done: bool = False
-    is_amending: bool = False  # Its last callbacks may still change frozen parameters.
+    is_amending: bool = False  # Its last callbacks may still change the model.
     incarnation: str = ""  # of its current process
     steps: int = 0
     tokens: int = 0
@@ -223,7 +223,7 @@ class Replay:
     def _take_auxiliary(self, learner: _Learner, message: ms.AuxiliaryUpdate, payload: Tensor | None) -> None:
         """Accept a learner's values at once, because it repeats only the updates that were merged."""
         state = self.initial_model.auxiliary
-        upload = Upload(learner.learner_id, message, state.unpack(payload), learner.tokens)
+        upload = Upload(learner.learner_id, message, state.unpack(payload, self.state.layout.shapes), learner.tokens)
         state.add(upload, self._tokens_by_learner(), message.global_step, self._recording.config.sync_every)
         if message.occasion != "training":
             self._send(learner, ms.AuxiliaryReceived())

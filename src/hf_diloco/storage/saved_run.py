@@ -240,10 +240,13 @@ class SavedRun:
     @property
     def auxiliary_tensors(self) -> dict[str, Tensor]:
         """Frozen parameters and persistent buffers by name."""
-        return self.checkpoint.load("constants") | of_model(self._changed())
+        return self._auxiliary("constants") | of_model(self._auxiliary("changed"))
 
-    def _changed(self) -> dict[str, Tensor]:
-        return self.checkpoint.load("changed") if "changed" in self.auxiliary_files() else {}
+    def _auxiliary(self, group: str) -> dict[str, Tensor]:
+        tensors = self.checkpoint.load(group) if group in self.auxiliary_files() else {}
+        # An amendment of trained parameters holds only until the run trains them again.
+        outdated = () if self.facts.final else self.run_spec.layout.shapes
+        return {name: value for name, value in tensors.items() if name not in outdated}
 
     def auxiliary_files(self) -> dict[str, Path]:
         """Return the files of the auxiliary state, by the name of their group."""
@@ -252,8 +255,8 @@ class SavedRun:
 
     def restore_auxiliary(self, model: InitialModel, history: History, journal: Path) -> None:
         """Load the files and the auxiliary state into ``model``, with the later changes in the journal."""
-        model.restore(self.checkpoint.load("constants"), self.checkpoint.files, self.facts.running_statistics)
-        model.auxiliary.update(self._changed(), self.facts.outer_step)
+        model.restore(self._auxiliary("constants"), self.checkpoint.files, self.facts.running_statistics)
+        model.auxiliary.update(self._auxiliary("changed"), self.facts.outer_step)
         model.auxiliary.changed_at.update(self.facts.changed_at)
         model.auxiliary.outdated.update(self.facts.outdated_tensors)
         for values, outer_step in read_auxiliary(journal, history.states):

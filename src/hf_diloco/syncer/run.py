@@ -327,7 +327,7 @@ class RunCoordinator:
         """Handle a message from an admitted learner. Raise ``MessageError`` if it is invalid."""
         self.script_evaluations.observe(learner_id, message)
         if not self._is_connected(learner_id):
-            self.amendments.take(learner_id, message, payload)
+            self.amendments.take(learner_id, message, payload, self.run_spec.layout)
             return  # it has left, was rejected, or has not sent its Hello
         self.ledger.bytes_received += 0 if payload is None or isinstance(message, ms.Probe) else payload.numel()
         match message:

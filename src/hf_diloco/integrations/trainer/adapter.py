@@ -207,8 +207,8 @@ class TrainerAdapter:
         session, state = self._session, self.trainer.state
         if not session.member.position.has_fixed_steps:  # Trainer must not stop at an estimate.
             state.max_steps = max(state.max_steps, state.global_step + 1)
-        with session.last_step.around_callbacks():
-            control = original(*args, **kwargs)
+        control = original(*args, **kwargs)
+        session.last_step.after_callbacks()
         self._skip_missed_steps()
         if session.missed_steps:
             session.missed_steps.after_step(state.global_step)
@@ -247,8 +247,8 @@ class TrainerAdapter:
         if self._decision is not Decision.CONTINUE:
             control.should_training_stop = True
             session.warnings.before_end()
-            if session.last_step.may_finish_first():
-                session.last_step.finish_first(partial(self._carry_out, control))
+            # If this declines, `_on_step_end` carries out the decision after the script's callbacks.
+            session.last_step.finish_first(partial(self._carry_out, control))
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""
@@ -287,6 +287,7 @@ class TrainerAdapter:
             self._session.warnings.before_end()
             self._decision = Decision.LEAVE if control.should_training_stop else Decision.FINISH
         self._carry_out(TrainerControl())  # Trainer acts on no further request.
+        self._session.last_step.amend()
 
     def _carry_out(self, control: TrainerControl) -> None:
         """Act on the decision, once. This precedes Trainer's last evaluation and save, which need the global model."""

@@ -1,80 +1,87 @@
-"""Decides whether a learner finishes before or after the last ``on_step_end`` of the script's callbacks.
+"""Shows the final global model to the last ``on_step_end`` of the callbacks, and saves what they write into it.
 
-Finishing first lets them save or score the final global model. Finishing afterwards gives the run what they write into
-the model, so a learner does that if it expects such a write. An unexpected write into a frozen parameter follows as an
-amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
+Their edits reach the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
-from torch import Tensor
-
+from hf_diloco.core.packing import is_finite
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.learner.leader import Leader
-from hf_diloco.model.changes import ChangeDetector, EditDetector
+from hf_diloco.model.changes import ChangeDetector
 from hf_diloco.model.stored import Stored
 
 logger = logging.getLogger(__name__)
 
 
 class LastStep:
-    """Watches a model of which the run stores buffers or frozen parameters. Use it on all ranks, after joining."""
+    """Finds and uploads the edits of the final model. Use it on all ranks, after joining."""
 
     def __init__(self, member: Membership) -> None:
         self._member = member
+        self._parameters = member.parameters
         self._link = member.learner.reports if isinstance(member.learner, Leader) else None
-        self._has_state = bool(member.parameters.saved_names())
-        self._has_buffers = bool(member.parameters.buffer_names())
+        self._shapes = {name: stored.shape for name, stored in member.parameters.run_tensors().items()}
         self._state_changes = ChangeDetector(self._state())
-        self._trainable_edits = EditDetector()
-        self._num_steps = 0
-        self._read_amendment: Callable[[], dict[str, Tensor]] | None = None
-
-    def may_finish_first(self) -> bool:
-        """Return whether the callbacks are unlikely to write into the model."""
-        return not any(self._member.data.gather(self._has_buffers or self._has_seen_write()))
+        self._is_watching = False
+        self._checksums: dict[str, int] = {}  # of the trained weights, after the last `on_step_end`
+        self._unsaved: set[str] = set()
 
     def finish_first(self, ending: Callable[[], None]) -> None:
-        """Call ``ending``, which waits for the final model, and begin to watch that model's frozen parameters."""
-        if self._link is not None:
-            self._link.expects_amendment = self._has_state
-        ending()
-        if self._has_state and self._member.holds_global:
-            self._read_amendment = self._member.learner.watch_final_state()
-
-    @contextmanager
-    def around_callbacks(self) -> Iterator[None]:
-        """Watch one ``on_step_end`` of all callbacks."""
-        self._num_steps += 1
-        # A callback that masks or clamps the weights does so at every step, so the powers of two are enough.
-        if self._has_state and not self._has_buffers and self._num_steps.bit_count() == 1:
-            with self._trainable_edits.watching(self._member.parameters.trainable):
-                yield
-        else:
-            yield
-        self._amend()
-
-    def _has_seen_write(self) -> bool:
-        self._state_changes.check(self._state(), wait=True)
-        return bool(self._state_changes.changed) or self._trainable_edits.has_found_edit()
-
-    def _amend(self) -> None:
-        read, self._read_amendment = self._read_amendment, None
-        if read is None:
+        """Call ``ending`` now, unless the model has changing state, whose last values all learners must average."""
+        if self._on_any_rank(self._parameters.buffer_names() or self._changed_state()):
             return
-        member, values = self._member, read()
-        if self._link is not None and not self._link.amend(values, member.shutdown.interrupted):
+        if self._link is not None:
+            self._link.expects_amendment = True
+        ending()
+        self._is_watching = self._member.holds_global
+        self._state_changes = ChangeDetector(self._state())
+
+    def after_callbacks(self) -> None:
+        """Amend the model, unless trained weights have changed, which may be swapped only for the last evaluation."""
+        if self._is_watching:
+            self._checksums = self._parameters.checksums()
+            edited = self._checksums.items() - self._member.learner.checksums.items()
+            self._unsaved = self._on_any_rank({name for name, _ in edited})
+            if not self._unsaved:
+                self.amend()
+
+    def amend(self) -> None:
+        """Upload the edits that have lasted, and wait until the syncer has saved them. Idempotent."""
+        if not self._is_watching:
+            return
+        self._is_watching = False
+        member = self._member
+        if self._unsaved and all(member.data.gather(self._parameters.checksums() == self._checksums)):
+            member.learner.checksums = self._checksums
+        else:
+            self._unsaved.clear()
+        self._unsaved |= self._on_any_rank(self._changed_state())
+        values = self._parameters.read_whole(self._unsaved)
+        usable = {name: one for name, one in values.items() if one.shape == self._shapes.get(name) and is_finite(one)}
+        if self._link is not None and self._link.amend(usable, member.shutdown.interrupted):
+            self._unsaved -= usable.keys()
+        member.learner.wait_for_leader()
+
+    def warn_if_unsaved(self) -> None:
+        """Tell the user about an edit that was invalid or whose upload has failed."""
+        if self._unsaved and self._link is not None:
             logger.warning(
                 "%s A callback has changed %r at the last step, but the syncer has not confirmed that it is saved, so "
                 "RUN_DIR/model may lack the change. Use the model that the script saves.",
-                member,
-                min(values),
+                self._member,
+                min(self._unsaved),
             )
-        member.learner.wait_for_leader()
+
+    def _on_any_rank(self, names: set[str]) -> set[str]:
+        return set().union(*self._member.data.gather(names))
+
+    def _changed_state(self) -> set[str]:
+        self._state_changes.check(self._state(), wait=True)
+        return self._state_changes.changed
 
     def _state(self) -> dict[str, Stored]:
         tensors = self._member.parameters.auxiliary_tensors()

@@ -68,6 +68,7 @@ class TrainerSession:
         self.missed_steps = MissedSteps(trainer.callback_handler, member, skipped, hooks) if skipped else None
         self.warnings = StepWarnings(trainer, member, self.missed_steps)
         self.last_step = LastStep(member)
+        hooks.callback(self.last_step.warn_if_unsaved)
         self.loss = RecentLoss(trainer)
         self.clipping = TrainerClipping(trainer, member.learner)
         hooks.callback(self.clipping.restore_limit)

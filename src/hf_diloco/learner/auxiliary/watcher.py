@@ -83,30 +83,9 @@ class AuxiliaryWatcher:
         self._start_vote([OPTIMIZER_SUMMARY] if self._sender and self._num_steps and self._summary_bytes else ())
         read_summary = self._start_reading(self._finish_vote())
         values = read_summary() if self._sender else {}
-        values |= self._read_changed()
+        values |= self._parameters.read_whole(self._detector.changed)
         if self._sender is not None:
             self._sender.hold_last(tensors, self._detector.changed, values)
-
-    def watch_final_state(self) -> Callable[[], dict[str, Tensor]]:
-        """Return a function that reads the tensors that change from now on. Only rank 0 gets their values."""
-        self._detector = ChangeDetector(self._parameters.auxiliary_tensors())
-
-        def read() -> dict[str, Tensor]:
-            self._detector.check(self._parameters.auxiliary_tensors(), wait=True)
-            self._start_vote(())
-            self._finish_vote()
-            values = self._read_changed()
-            return self._sender.usable(values) if self._sender else {}
-
-        return read
-
-    def _read_changed(self) -> dict[str, Tensor]:
-        tensors = self._parameters.auxiliary_tensors()
-        values = {}
-        for name in sorted(self._detector.changed & self._parameters.saved_names()):
-            if (whole := tensors[name].whole()) is not None:
-                values[name] = whole
-        return values
 
     @property
     def _summary_bytes(self) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -55,17 +55,18 @@ class AuxiliaryState:
         self._average = AuxiliaryAverage()
         self._oversized_sources: dict[str, _Source] = {}
 
-    def unpack(self, payload: Tensor | None) -> dict[str, Tensor]:
+    def unpack(self, payload: Tensor | None, trained: Mapping[str, Sequence[int]] | None = None) -> dict[str, Tensor]:
         """Return the tensors of an ``AuxiliaryUpdate``. Raise ``MessageError`` if one is unknown or invalid."""
         if payload is None:
             raise MessageError("AuxiliaryUpdate needs a payload")
-        return {name: self._checked(name, value) for name, value in unpack_tensors(payload).items()}
+        # Only an amendment of the final model may also hold the trained parameters, whose shapes are then given.
+        known = self.tensors | {name: torch.empty(shape, device="meta") for name, shape in (trained or {}).items()}
+        return {name: self._checked(name, value, known.get(name)) for name, value in unpack_tensors(payload).items()}
 
-    def _checked(self, name: str, value: Tensor) -> Tensor:
+    def _checked(self, name: str, value: Tensor, ours: Tensor | None) -> Tensor:
         # Only a learner can tell whether a summary fits its optimizer.
         if name == OPTIMIZER_SUMMARY and value.dtype == torch.uint8 and value.dim() == 1:
             return value
-        ours = self.tensors.get(name)
         if ours is not None and ours.is_floating_point() and value.is_floating_point():
             value = value.to(ours.dtype)  # FSDP2 and DeepSpeed may hold buffers in another dtype
         if ours is None or (ours.dtype, ours.shape) != (value.dtype, value.shape):

@@ -1,4 +1,4 @@
-"""Collects what scripts write into the frozen parameters of the final model, in their last callbacks.
+"""Collects what scripts write into the final model, in their last callbacks.
 
 1. A learner that holds the final model says goodbye with ``will_amend``, and keeps its connection.
 2. It sends the tensors that have changed since, if any, in ``AuxiliaryUpdate`` messages, and then ``Amended``.
@@ -6,6 +6,9 @@
 4. Only then does it acknowledge ``Amended``, so a learner can warn if the syncer dies before the second save.
 
 The first save does not wait for an amendment, so a failing callback cannot cost the run its result.
+
+Edited trained parameters are stored like frozen ones, and take precedence in an export. The fragments stay as the tape
+records them, so a run that is extended or branched continues without those edits.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from hf_diloco import timebase as time
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
@@ -44,7 +48,7 @@ class Amendments:
         """Stop waiting for a learner."""
         self._deadlines.pop(learner_id, None)
 
-    def take(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
+    def take(self, learner_id: int, message: ms.Message, payload: Tensor | None, layout: FragmentLayout) -> None:
         """Handle a message that follows a goodbye. Raise ``MessageError`` if an amendment is invalid or too late."""
         if learner_id not in self._deadlines:
             return
@@ -53,9 +57,9 @@ class Amendments:
             self.forget(learner_id)
         elif isinstance(message, ms.AuxiliaryUpdate):
             if self._is_closed:
-                raise MessageError("its last frozen parameters came too late for the saved model")
+                raise MessageError("its last edits came too late for the saved model")
             tokens = {who: account.tokens_trained for who, account in self._ledger.accounts.items()}
-            upload = Upload(learner_id, message, self._saved.unpack(payload), tokens[learner_id])
+            upload = Upload(learner_id, message, self._saved.unpack(payload, layout.shapes), tokens[learner_id])
             self._received.add(upload, tokens, step=0, sync_every=0)  # All amendments are equally recent.
             self._ledger.bytes_received += 0 if payload is None else payload.numel()
             self._senders.add(learner_id)
@@ -68,8 +72,8 @@ class Amendments:
     def wait_notes(self, now: float) -> list[str]:
         """Describe the wait for those learners."""
         return [
-            f"The syncer waits for the last callbacks of learner {learner_id}, which may change frozen "
-            "parameters, until that learner counts as hung. To keep the model as it is, stop the syncer with Ctrl-C."
+            f"The syncer waits for the last callbacks of learner {learner_id}, which may change the "
+            "model, until that learner counts as hung. To keep the model as it is, stop the syncer with Ctrl-C."
             for learner_id in self.awaited(now)[:1]
         ]
 
