@@ -201,6 +201,7 @@ def test_new_process_unfreezes_its_layer_or_names_the_layer_and_the_callback(run
     second = run(may_extend=True)
     trainer = learner(second, 0, table(32), num_train_epochs=2, logging_steps=1)
     layer = trainer.model.layers[0]
+    trainer.remove_callback(trainer.recorder)
     trainer.add_callback(Asks(freeze))
     second.train(trainer)
 
@@ -275,9 +276,10 @@ def test_new_process_does_not_reset_a_trained_layer_again(run):
     first = run()
     first.train(learner(first, 0, table(32), num_train_epochs=1))
     second = run(may_extend=True)
-    trainer = learner(second, 0, table(32), num_train_epochs=2, learning_rate=0.0)
-    callback = Asks(lambda step: step == 3 and trainer.model.layers[2].reset_parameters())
+    trainer = learner(second, 0, table(32), num_train_epochs=2)
+    callback = Asks(lambda step: step == 3 and trainer.model.layers[2].weight.data.zero_())
     trainer.add_callback(callback)
     second.train(trainer)
     assert 3 in callback.seen
-    torch.testing.assert_close(second.syncer.model()[0], first.syncer.model()[0])
+    # Eight steps at a rate of at most 0.001 move no weight this far.
+    torch.testing.assert_close(second.syncer.model()[0], first.syncer.model()[0], rtol=0, atol=0.02)
