@@ -102,15 +102,6 @@ class DataSession:
             self.feed.commit(is_step=not was_skipped)
         self.overlap.step()
 
-    def prepare_step(self, *, continues: bool, is_last: bool, was_skipped: bool) -> bool:
-        """Fetch the assignment of the next step and update the progress. Return whether training continues."""
-        # refill also fetches the final progress
-        if self.feed is not None and not is_last and (continues or self.feed.position.is_by_epochs):
-            continues = self.feed.refill() and continues
-        if self.epoch_tracker is not None:
-            self.epoch_tracker.update(was_skipped=was_skipped)
-        return continues
-
     def finish(self) -> None:
         """Report the last sample of trained examples."""
         self.overlap.finish()

@@ -312,7 +312,12 @@ class Membership:
         return continues
 
     def record_step(self, *, loss: float | None, is_last: bool, was_skipped: bool) -> bool:
-        """Do the work of :meth:`step`, but let the caller finish. ``is_last`` marks the last step of its loop."""
+        """Do the work of :meth:`step`, but let the caller finish. ``is_last`` marks the last step of its loop.
+
+        Returns:
+            Whether the run has another step for this learner. It has none if ``Position.has_step_left`` is false, if
+            the syncer confirms ``Position.expects_end`` or sends ``Stop``, or if no data is left. All ranks agree.
+        """
         count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
         continues = True
         self._parameters.check_frozen()
@@ -323,7 +328,11 @@ class Membership:
         self.data.commit(was_skipped=was_skipped)
         if not was_skipped:
             continues = self.learner.step(count.tokens, loss=loss, steps=count.steps)
-        continues = self.data.prepare_step(continues=continues, is_last=is_last, was_skipped=was_skipped)
+        # In a run by epochs, `refill` also fetches the final progress.
+        if self.feed is not None and not is_last and (continues or self.position.is_by_epochs):
+            continues = self.feed.refill() and continues
+        if self.data.epoch_tracker is not None:
+            self.data.epoch_tracker.update(was_skipped=was_skipped)
         if not was_skipped and (continues or not self.position.is_by_epochs):
             self._schedule.follow(self.position.schedule_step)
         self._stop_vote.begin_step()

@@ -534,7 +534,8 @@ def _call_event(
         try:
             control = type(single).call_event(single, event, args, state, control, **kwargs)
         finally:
-            state.global_step = own_count
+            if count is not own_count:
+                state.global_step = own_count
         if not may_stop:
             control.should_training_stop = was_stopping
 
