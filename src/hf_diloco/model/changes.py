@@ -5,15 +5,14 @@ It compares a sample of each tensor, because PyTorch's version counters miss the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from hf_diloco.core.device_copies import Download
-from hf_diloco.model.stored import Stored, local_shard
+from hf_diloco.model.stored import Stored, is_plain, local_shard
 
 _NUM_SAMPLED_VALUES = 1024  # A tensor with fewer than twice as many is compared whole.
 
@@ -54,24 +53,6 @@ class ChangeDetector:
                     self.changed.add(name)
 
 
-class EditDetector:
-    """Finds out whether certain sections of a script change any of some tensors on this rank."""
-
-    def __init__(self) -> None:
-        self._pairs: list[tuple[_Samples, _Samples]] = []
-
-    @contextmanager
-    def watching(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
-        """Sample the tensors before and after a section."""
-        before = _start_sampling(tensors)
-        yield
-        self._pairs += zip(before, _start_sampling(tensors), strict=False)
-
-    def has_found_edit(self) -> bool:
-        """Wait for the samples, and compare them."""
-        return not all(torch.equal(before.download.result(), after.download.result()) for before, after in self._pairs)
-
-
 def _start_sampling(tensors: Mapping[str, Tensor]) -> list[_Samples]:
     by_device: dict[torch.device, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
@@ -85,8 +66,8 @@ def _start_sampling(tensors: Mapping[str, Tensor]) -> list[_Samples]:
 
 
 def _sample(tensor: Tensor) -> Tensor | None:
-    """Return evenly spaced values in fp32, or None if the tensor is not a plain array, as a quantized weight is not."""
-    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout != torch.strided or tensor.is_quantized:
+    """Return evenly spaced values in fp32, or None if the tensor is not a plain array."""
+    if not is_plain(tensor):
         return None
     values = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
 
