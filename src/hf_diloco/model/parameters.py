@@ -33,7 +33,8 @@ from hf_diloco.model.parallelism import check_parallelism, repeats_batch, splits
 from hf_diloco.model.regions import Region
 from hf_diloco.model.residuals import residual_names
 from hf_diloco.model.snapshots import Snapshot, Snapshots
-from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor
+from hf_diloco.model.stored import LOW_PRECISION, Rows, ShardedTensor, Stored, WholeTensor, local_shard
+from hf_diloco.model.subclasses import inner_bytes, is_opaque, is_wrapper
 from hf_diloco.model.whole_reads import start_reading
 from hf_diloco.model.zero import ZeroTensor, check_engine, is_zero
 from hf_diloco.protocol.messages import DIGEST_PREFIX
@@ -94,7 +95,9 @@ class ModelParameters:
         self.frozen_tensors: dict[str, FrozenTensor] = {}  # on rank 0, by auxiliary_digest()
         self._shared_digests: dict[str, str] = {}
         self._snapshots = Snapshots()
+        self._opaque_names = {name for name, of, _ in self._all_auxiliary() if is_opaque(local_shard(of.tensor))}
         self._warn_of_low_precision()
+        self._warn_of_opaque_tensors()
 
     def _prepare_write(self) -> None:
         """Undo what an evaluation leaves behind. FSDP2 would reuse its unsharded parameters after they go stale."""
@@ -228,6 +231,12 @@ class ModelParameters:
         return any(has_streams(stored.tensor.device) for stored in self._trainable.values())
 
     @property
+    def precision(self) -> str:
+        """The half-precision dtypes to which updates are rounded, or ``"float32"`` if there are none."""
+        dtypes = {stored.tensor.dtype for stored in self._trainable.values() if not stored.keeps_small_updates}
+        return " and ".join(sorted(str(dtype).removeprefix("torch.") for dtype in dtypes)) or "float32"
+
+    @property
     def trainable(self) -> Mapping[str, Tensor]:
         return {name: stored.tensor for name, stored in self._trainable.items()}
 
@@ -296,7 +305,7 @@ class ModelParameters:
         """Return the saved buffers that differ in any value from when they were loaded. Only rank 0 finds them."""
         changed = set()
         for name, stored, is_running in self._saved_auxiliary():
-            whole = None if is_running or name in self._frozen else self._to_hash(stored)
+            whole = None if is_running or name in self._frozen else self._to_hash(name, stored)
             if whole is not None and hash_tensor(whole, stored.shape).hex() != self._shared_digests.get(name):
                 changed.add(name)
         return changed
@@ -307,10 +316,11 @@ class ModelParameters:
             self.write_auxiliary(sorted(load(content).items()))
 
     def _saved_auxiliary(self) -> Iterator[tuple[str, Stored, bool]]:
+        readable = (found for found in self._all_auxiliary() if found[0] not in self._opaque_names)
         if self.adapter_names is None:
-            return iter(self._all_auxiliary())
+            return readable
         wanted = {*self.adapter_names.values(), *self._head_names, *self._derived_names}
-        return (found for found in self._all_auxiliary() if found[0] in wanted)
+        return (found for found in readable if found[0] in wanted)
 
     def auxiliary_digest(self, *, is_legacy: bool = False) -> str:
         """Hash the frozen parameters and buffers to identify the base model. Non-zero ranks return an empty string.
@@ -324,7 +334,7 @@ class ModelParameters:
         earlier = digest.copy()
         shared = self.saved_names()
         for name, stored, is_running in self._all_auxiliary():
-            whole = None if is_running else self._to_hash(stored)
+            whole = None if is_running else self._to_hash(name, stored)
             if whole is None:
                 continue
             hashed = hash_tensor(whole, stored.shape, is_legacy=is_legacy)
@@ -356,12 +366,14 @@ class ModelParameters:
             if name not in tensors or value.shape != tensors[name].shape:
                 continue
             with torch.no_grad():
-                tensors[name].load(value)
+                _load(name, tensors[name], value)
             if name in self._shared_digests and name not in self._frozen:
                 loaded = value.to(tensors[name].tensor.dtype)
                 self._shared_digests[name] = hash_tensor(loaded, tensors[name].shape).hex()
 
-    def _to_hash(self, stored: Stored) -> Tensor | None:
+    def _to_hash(self, name: str, stored: Stored) -> Tensor | None:
+        if name in self._opaque_names:
+            return None if self._gathering.rank else inner_bytes(local_shard(stored.tensor))
         if isinstance(stored, WholeTensor) and type(stored.tensor) in (Tensor, nn.Parameter):
             return None if self._gathering.rank else stored.tensor
         return stored.whole()
@@ -408,6 +420,29 @@ class ModelParameters:
                 DiLoCoWarning,
                 stacklevel=3,
             )
+
+    def _warn_of_opaque_tensors(self) -> None:
+        if self._opaque_names and self.adapter_names is None:
+            warnings.warn(
+                f"{len(self._opaque_names)} frozen tensors cannot be dequantized (the first: "
+                f"{min(self._opaque_names)!r}), so the syncer's model will lack them. Save the model in the script.",
+                DiLoCoWarning,
+                stacklevel=3,
+            )
+
+
+def _load(name: str, stored: Stored, value: Tensor) -> None:
+    """Load a frozen tensor or a buffer. A quantized one may be read-only, and must then have that value already."""
+    if not is_wrapper(local_shard(stored.tensor)):
+        stored.load(value)
+    elif not stored.holds(value):
+        try:
+            stored.load(value)
+        except Exception as error:
+            raise UnsupportedError(
+                f"The frozen tensor {name!r} differs from the run's, and its class cannot load other values. Load the "
+                "same model on every learner, and quantize it in the same way."
+            ) from error
 
 
 def _offsets(piece: FragmentSlice, rows: Rows) -> tuple[int, int]:

@@ -17,6 +17,7 @@ from torch.distributed.tensor import DTensor
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.model.gathering import Gathering
 from hf_diloco.model.regions import Region
+from hf_diloco.model.subclasses import plain_values
 
 LOW_PRECISION = (torch.bfloat16, torch.float16)
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
@@ -81,6 +82,13 @@ class Stored(ABC):
         for rows in self.held_rows(*all_rows(self.shape)):
             self.rows(rows).copy_(self.held.select(rows_of(whole, rows)))
 
+    def holds(self, whole: Tensor) -> bool:
+        """Return whether the local shard of a frozen tensor or buffer has the values of the full tensor."""
+        expected = whole.clone()
+        if all(self.held.shape):
+            place_shard(expected, self.held, self.held_values().to(whole))
+        return torch.equal(expected, whole)
+
     def held_rows(self, first: int, last: int) -> list[Rows]:
         """Return the row ranges within ``[first, last)`` that are stored on this rank."""
         return [Rows(*span) for span in self.held.rows_within(first, last)] if self.held.row_size else []
@@ -98,7 +106,7 @@ class Stored(ABC):
 
     def held_values(self) -> Tensor:
         """Return the part :attr:`held` of a frozen tensor or buffer on its device, possibly as a view."""
-        return local_shard(self.tensor).detach()
+        return plain_values(local_shard(self.tensor)).detach()
 
     @abstractmethod
     def whole(self) -> Tensor | None:
@@ -119,7 +127,7 @@ class WholeTensor(Stored):
         return rows_of(self.tensor.detach(), rows)
 
     def whole(self) -> Tensor | None:
-        return self.tensor.detach().to("cpu", copy=True).contiguous() if self._is_read_here else None
+        return self.held_values().to("cpu", copy=True).contiguous() if self._is_read_here else None
 
 
 class ShardedTensor(Stored):
@@ -177,7 +185,7 @@ class ShardedTensor(Stored):
         tag = self._gathering.new_tag()
         if self._gathering.rank:
             if self._gathering.rank in self.shipped:
-                self._gathering.send_now(self._local().to("cpu").contiguous(), tag)
+                self._gathering.send_now(self.held_values().to("cpu").contiguous(), tag)
             return None
         whole = torch.empty(self.shape, dtype=self.tensor.dtype)
         for rank, region in self.shipped.items():
@@ -185,7 +193,7 @@ class ShardedTensor(Stored):
             if rank:
                 self._gathering.receive(shard, rank, tag)
             else:
-                shard.copy_(self._local())
+                shard.copy_(self.held_values())
             place_shard(whole, region, shard)
         return whole
 

@@ -1,0 +1,49 @@
+"""Reads frozen tensors whose class implements its own operators, such as the quantized weights of torchao.
+
+Such a *wrapper* keeps its data in inner tensors, and may support little more than a forward pass. It is *opaque* if it
+cannot even be converted to a plain tensor, as with most 4-bit layouts.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+
+def is_wrapper(tensor: Tensor) -> bool:
+    """Return whether a tensor's class implements its own operators. The parameters of bitsandbytes do not."""
+    return type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+
+
+def is_opaque(tensor: Tensor) -> bool:
+    """Return whether :func:`plain_values` cannot read a tensor."""
+    try:
+        plain_values(tensor)
+    except torch.OutOfMemoryError:
+        raise
+    except Exception:  # Libraries refuse an operator with errors of many types, including failed assertions.
+        return True
+    return False
+
+
+def plain_values(tensor: Tensor) -> Tensor:
+    """Return the values that a wrapper stands for, on its device. Any other tensor is returned as it is."""
+    if not is_wrapper(tensor):
+        return tensor
+    if type(tensor).dequantize is not Tensor.dequantize:
+        return tensor.dequantize()
+    values = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+    values.copy_(tensor)
+    return values
+
+
+def inner_bytes(tensor: Tensor) -> Tensor:
+    """Return the data of a wrapper as one vector of bytes on the CPU. The inner tensors may be wrappers too."""
+    if not is_wrapper(tensor):
+        return tensor.detach().cpu().contiguous().view(-1).view(torch.uint8)
+    if hasattr(tensor, "__tensor_flatten__"):
+        names, _ = tensor.__tensor_flatten__()
+    else:
+        names = [name for name, value in vars(tensor).items() if isinstance(value, Tensor)]
+    parts = [inner_bytes(getattr(tensor, name)) for name in sorted(names)]
+    return torch.cat(parts) if parts else torch.empty(0, dtype=torch.uint8)
