@@ -3,10 +3,15 @@
 import json
 import re
 import socket
+import sys
+import threading
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from accelerate import tracking as accelerate_tracking
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from hf_diloco.errors import ConfigError
@@ -55,6 +60,63 @@ def test_tracker_logs_all_learners(status, tmp_path):
     events = EventAccumulator(str(tmp_path / "a" / "a")).Reload()
     assert [(event.step, event.value) for event in events.Scalars("loss/learner-1")] == [(120, 3.5), (130, 3.5)]
     assert events.Scalars("eval_loss")[0].value == 2.25
+
+
+@pytest.fixture
+def mlflow(monkeypatch):
+    """Replace the MLflow library behind Accelerate's tracker."""
+    library = Mock()
+    library.search_experiments.return_value = []
+    library.start_run.return_value = SimpleNamespace(info=SimpleNamespace(run_id="the-run"))
+    monkeypatch.setitem(sys.modules, "mlflow", library)
+    available = [*accelerate_tracking.get_available_trackers(), accelerate_tracking.LoggerType.MLFLOW]
+    monkeypatch.setattr(accelerate_tracking, "get_available_trackers", lambda: available)
+    return library
+
+
+def tensorboard_steps(directory, key):
+    return [event.step for event in EventAccumulator(str(directory / directory.name)).Reload().Scalars(key)]
+
+
+def test_mlflow_gets_its_run_id_and_keys_that_can_all_be_files(status, tmp_path, mlflow):
+    status["sync_every"] = status["learners"][0]["sync_every"] = 24
+    Tracking("mlflow,tensorboard", tmp_path).end(status)
+    (values,), options = mlflow.log_metrics.call_args
+    assert options == {"step": 120, "run_id": "the-run"}
+    assert values.keys() >= {"sync_every", "learner_sync_every/learner-0", "loss/learner-0"}
+    assert not values.keys() & {key.rpartition("/")[0] for key in values}
+    mlflow.end_run.assert_called_once()
+    assert tensorboard_steps(tmp_path, "sync_every/learner-0") == [120]
+
+
+def test_failing_tracker_is_reported_once_and_tried_again(status, tmp_path, mlflow, caplog):
+    mlflow.log_metrics.side_effect = mlflow.end_run.side_effect = OSError("the server is down")
+    tracking = Tracking("mlflow,tensorboard", tmp_path)
+    tracking.log(status)
+    tracking.end(status | {"outer_step": 130})
+    assert mlflow.log_metrics.call_count == 2
+    assert caplog.text.count("OSError: the server is down") == 1
+    assert tensorboard_steps(tmp_path, "eval_loss") == [120, 130]
+
+
+def test_hanging_tracker_blocks_neither_the_display_nor_the_end(status, tmp_path, mlflow, caplog, monkeypatch):
+    monkeypatch.setattr("hf_diloco.monitoring.metrics._TRACKER_TIMEOUT_SECONDS", 0.0)
+    answered = threading.Event()
+    mlflow.log_metrics.side_effect = lambda *_, **__: answered.wait(60)
+    tracking = Tracking("mlflow", tmp_path)
+    tracking.log(status)
+    tracking.log(status, now=True)
+    tracking.end(status)
+    [writer] = [thread for thread in threading.enumerate() if thread.name == "tracker"]
+    answered.set()
+    writer.join()
+    assert "TimeoutError: no answer" in caplog.text
+
+
+def test_tracker_that_cannot_start_is_rejected(tmp_path, mlflow):
+    mlflow.start_run.side_effect = OSError("the server is down")
+    with pytest.raises(ConfigError, match="could not start: the server is down"):
+        Tracking("mlflow", tmp_path)
 
 
 @pytest.mark.parametrize("name", ["nonsense", "clearml"])

@@ -218,9 +218,9 @@ def _serve(
     if values["state"] == "stopped" and any(row.is_connected for row in as_status(values).learners):
         display.message("Learners that are still running keep training, and reconnect when the run resumes.", "yellow")
     status = as_status(without_live_values(values))
+    display.end(status)
     if tracking:
         tracking.end(status)
-    display.end(status)
     _summarize(status, directory, display, has_model=service.has_model)
     return status.state == "finished"
 

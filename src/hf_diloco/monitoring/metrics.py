@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import logging
+import threading
 import time
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from msgspec import Meta
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.storage.status_file import LearnerStatus, Status, StatusLike, as_status
 
+logger = logging.getLogger(__name__)
+
 _TRACK_EVERY_SECONDS = 10.0
+_TRACKER_TIMEOUT_SECONDS = 30.0  # for a call that is still running when the run ends
 
 
 def _described_fields(record: type) -> dict[str, str]:
@@ -63,10 +69,77 @@ def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
     return found
 
 
+class _Tracker:
+    """Calls one of Accelerate's trackers so that neither its errors nor its retries hold up the caller."""
+
+    def __init__(self, tracker: Any) -> None:
+        self._tracker = tracker
+        self._writer: threading.Thread | None = None
+        self._has_warned = False
+
+    def log(self, status: Status) -> None:
+        """Log a status in the background, unless the tracker is still busy with an earlier one."""
+        if self._wait_until_idle(0.0):
+            self._writer = threading.Thread(target=self._write, args=(status,), name="tracker", daemon=True)
+            self._writer.start()
+
+    def end(self, status: Status) -> None:
+        """Log the final status and close the tracker. Call this on the thread that started the tracker."""
+        with self._warning_of_errors():
+            self._flush()
+            if status:
+                self.log(status)
+                self._flush()
+            self._tracker.finish()
+
+    def _flush(self) -> None:
+        if not self._wait_until_idle(_TRACKER_TIMEOUT_SECONDS):
+            raise TimeoutError(f"no answer within {_TRACKER_TIMEOUT_SECONDS:g} s")
+
+    def _wait_until_idle(self, timeout_seconds: float) -> bool:
+        if self._writer is None:
+            return True
+        self._writer.join(timeout_seconds)
+        return not self._writer.is_alive()
+
+    def _write(self, status: Status) -> None:
+        values = {
+            self._key(name, learner_id): value
+            for name, by_learner in numbers(status).items()
+            for learner_id, value in by_learner.items()
+        }
+        with self._warning_of_errors():
+            if self._tracker.name == "mlflow":
+                import mlflow
+
+                # MLflow's active run belongs to the thread that started it. Without the id, it would start another.
+                mlflow.log_metrics(values, step=status.outer_step, run_id=self._tracker.tracker.info.run_id)
+            else:
+                self._tracker.log(values, step=status.outer_step)
+
+    def _key(self, name: str, learner_id: int | None) -> str:
+        if learner_id is None:
+            return name
+        short_name = name.removeprefix("learner_")
+        # MLflow's file store makes a path of each key, so `sync_every` cannot also be a directory.
+        is_taken = self._tracker.name == "mlflow" and short_name in METRICS
+        return f"{name if is_taken else short_name}/learner-{learner_id}"
+
+    @contextmanager
+    def _warning_of_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if not self._has_warned:
+                self._has_warned = True
+                text = "The tracker %s failed, so it may lack some metrics. Training is not affected. %s: %s"
+                logger.warning(text, self._tracker.name, type(error).__name__, error)
+
+
 class Tracking:
     """Logs the status to Accelerate's experiment trackers every ten seconds, using ``directory``'s name as the project.
 
-    ``names`` is a comma-separated list of trackers. Raises ``ConfigError`` if a tracker is unknown or not installed.
+    ``names`` is a comma-separated list of trackers. Raises ``ConfigError`` if a tracker is missing or cannot start.
     """
 
     def __init__(self, names: str, directory: Path) -> None:
@@ -75,29 +148,29 @@ class Tracking:
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "`log_with=")  # Accelerate's warning about missing trackers
-                self._accelerator = Accelerator(cpu=True, log_with=names.split(","), project_dir=directory)
+                accelerator = Accelerator(cpu=True, log_with=names.split(","), project_dir=directory)
         except (ImportError, ValueError) as error:
             raise ConfigError(f"--report-to {names}: {error}") from error
-        if len(self._accelerator.log_with) < len(names.split(",")):
+        if len(accelerator.log_with) < len(names.split(",")):
             raise ConfigError(f"--report-to {names}: a tracker is not installed. Install it or remove it.")
-        self._accelerator.init_trackers(directory.name)
+        try:
+            accelerator.init_trackers(directory.name)
+        except Exception as error:
+            raise ConfigError(f"--report-to {names}: a tracker could not start: {error}") from error
+        self._trackers = [_Tracker(tracker) for tracker in accelerator.trackers]
         self._next_at = 0.0
 
     def log(self, status: StatusLike, *, now: bool = False) -> None:
-        """Log the status if the logging interval has elapsed or ``now`` is set."""
+        """Log the status in the background, if the logging interval has elapsed or ``now`` is set."""
         if status and (now or time.monotonic() >= self._next_at):
             self._next_at = time.monotonic() + _TRACK_EVERY_SECONDS
-            values = {
-                name if learner_id is None else f"{name.removeprefix('learner_')}/learner-{learner_id}": value
-                for name, by_learner in numbers(status).items()
-                for learner_id, value in by_learner.items()
-            }
-            self._accelerator.log(values, step=as_status(status).outer_step)
+            for tracker in self._trackers:
+                tracker.log(as_status(status))
 
     def end(self, status: StatusLike) -> None:
         """Log the final status and close the trackers."""
-        self.log(status, now=True)
-        self._accelerator.end_training()
+        for tracker in self._trackers:
+            tracker.end(as_status(status))
 
 
 def serve(host: str, port: int, read_status: Callable[[], StatusLike]) -> None:
