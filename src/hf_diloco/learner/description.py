@@ -52,7 +52,8 @@ class JoiningScript:
 def traits_of(parameters: ModelParameters, files: Mapping[str, bytes]) -> tuple[Trait, ...]:
     """Describe the libraries, the model, and the tokenizer among the ``files`` that are exported with it."""
     libraries = [Trait("library", name, version) for name, version in loaded_versions().items()]
-    return (*libraries, *model_traits(parameters.model), *tokenizer_traits(files))
+    precision = Trait("precision", "the dtype of the trained weights", parameters.precision)
+    return (*libraries, precision, *model_traits(parameters.model), *tokenizer_traits(files))
 
 
 def frozen_of(parameters: ModelParameters) -> tuple[FrozenTensor, ...] | None:

@@ -8,8 +8,9 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 TraitKind = Literal[
-    "library", "attention", "loading", "configuration", "tokenizer", "dropout", "vocabulary", "labels", "adapter"
-]
+    "library", "attention", "loading", "configuration", "tokenizer", "dropout", "vocabulary", "labels", "adapter",
+    "precision",
+]  # fmt: skip
 HalfDtype = Literal["bfloat16", "float16"]
 CHECKPOINT_TRAIT = "the checkpoint"
 

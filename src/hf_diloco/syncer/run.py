@@ -254,6 +254,7 @@ class RunCoordinator:
         if self.rounds.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
             to_welcome += [one.learner_id for one in self.rounds.members.connected() if one.learner_id != learner_id]
+        self._updates.detector.join(learner_id, hello.precision)
         self._auxiliary.join(learner_id, hello)
         self.script_evaluations.join(learner_id, hello)
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)

@@ -137,6 +137,19 @@ def test_doubtful_difference_is_reported(first, options, clause):
     assert clause in warning
 
 
+@pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16")
+@pytest.mark.parametrize(("shared", "own"), [("float32", "bfloat16"), ("bfloat16", "float32")])
+def test_dtype_of_the_trained_weights_is_reported_although_the_configurations_agree(shared, own):
+    def holding(dtype):
+        return machine(lambda model: model.to(getattr(torch, dtype)), lora=None, dtype="bfloat16")
+
+    run = Run(holding(shared))
+    assert run.join(1, holding(own)) is None
+    [warning] = run.warnings
+    assert f"the dtype of the trained weights is {own} instead of {shared}" in warning
+    assert "dtype=torch.float32 on every learner" in warning
+
+
 @pytest.mark.parametrize(
     ("options", "clause"),
     [

@@ -3,7 +3,8 @@
 | A difference in | Result | Found by |
 |---|---|---|
 | Library versions, attention backend | Accepted | ``_RULES`` |
-| The dtype of the model | Accepted | ``model/frozen.py`` |
+| The dtype of frozen weights | Accepted | ``model/frozen.py`` |
+| The dtype of trained weights | Reported | ``_RULES`` |
 | The date or the time zone | Accepted: chat templates get the run's date. | ``integrations/shared/run_date.py`` |
 | Columns beside the tokens, or where tokens are truncated | Accepted | ``data/leases/identity.py`` |
 | The order of a stream's files | Accepted | ``data/leases/matching.py`` |
@@ -46,6 +47,11 @@ _RULES: dict[TraitKind, _Rule] = {
     "attention": _Rule(_Result.ACCEPTED),
     # The dtype, the checkpoint and the quantization matter only through the weights, which are compared themselves.
     "loading": _Rule(_Result.ACCEPTED),
+    "precision": _Rule(
+        _Result.REPORTED,
+        "load the model with dtype=torch.float32 on every learner, or convert an adapter with float(). Half precision "
+        "rounds away small updates, including those of the other learners",
+    ),
     # A later stage of a run may change these on purpose, for example to extend the context.
     "configuration": _Rule(_Result.REPORTED, "load the same revision of the model with the same options"),
     "tokenizer": _Rule(_Result.REPORTED, "load the same tokenizer and chat template"),
