@@ -6,7 +6,7 @@ import re
 import pytest
 from benchmark_runs import BENCHMARKS
 
-from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES
+from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, efficiency_range
 
 pytestmark = pytest.mark.fast
 
@@ -31,15 +31,33 @@ def test_readme_compares_all_situations_on_the_same_seeds(load):
     assert {tuple(sorted(runs.stored(row.job))) for row in speedup.SITUATIONS.values()} == {(101, 102, 103)}
 
 
+def row_of_plan(job, outcome):
+    # Machines beyond the accumulation enlarge the batch, which leaves fewer steps.
+    num_steps = job.recipe.num_steps * min(job.accumulation / job.num_machines, 1)
+    return efficiency_range(job.num_machines, num_steps / outcome.mean_interval)
+
+
 def test_plan_shows_the_range_of_the_stored_results(load):
-    speedup = load("speedup")
+    speedup, larger = load("speedup"), load("larger_model")
+    of_tiny = {row: [] for row in MEASURED_EFFICIENCIES}
     runs = speedup.Runs(speedup.RESULTS)
-    found = {}
     for row in (row for row in speedup.ROWS if not row.job.is_ideal):
         for record in runs.stored(row.job).values():
             efficiency = row.score(record) / (1 if row.is_fleet else row.job.num_machines)
-            found.setdefault(max(row.job.num_machines, 4), []).append(efficiency)
-    measured = {size: (round(min(values), 2), round(max(values), 2)) for size, values in found.items()}
+            of_tiny[row_of_plan(row.job, record.outcome)].append(round(efficiency, 2))
+
+    of_larger = {row: [] for row in MEASURED_EFFICIENCIES}
+    stored = larger.Records(larger.RESULTS)
+    jobs, records = larger.runs(stored), larger.stored_runs(stored)
+    for name in larger.FLEETS:
+        outcome = records[name].outcome
+        efficiency = records["alone"].seconds_until(outcome.loss) / outcome.machine_seconds
+        of_larger[row_of_plan(jobs[name], outcome)].append(round(efficiency, 2))
+
+    measured = tuple(
+        row._replace(lowest=min(of_tiny[row] + of_larger[row]), highest=max(of_larger[row] or of_tiny[row]))
+        for row in MEASURED_EFFICIENCIES
+    )
     assert measured == MEASURED_EFFICIENCIES
 
 

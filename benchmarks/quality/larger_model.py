@@ -21,6 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 from failures import Failures
 from family_models import LARGER_LLAMA
 from hill_climb import hill_climb
@@ -54,6 +55,11 @@ class Record(NamedTuple):
     release: str
     outcome: Outcome
     curve: list[tuple[float, float]]
+
+    def seconds_until(self, loss: float) -> float:
+        """Return when the falling curve passes a loss, or else its end. A shorter schedule would get there sooner."""
+        seconds, losses = zip(*self.curve, (self.outcome.seconds, self.outcome.loss), strict=True)
+        return float(np.interp(loss, losses[::-1], seconds[::-1]))
 
 
 def _train_alone(recipe: Recipe, seed: int) -> Record:

@@ -90,14 +90,25 @@ def test_muon_and_crashes_add_traffic_and_crashes_add_time(hf_diloco):
     assert figure(spot, "same tokens +# h") > figure(plain, "same tokens +# h")
 
 
-@pytest.mark.parametrize(("num_learners", "lowest_of", "highest_of"), [(4, 4, 4), (5, 16, 4), (16, 16, 16)])
-def test_speedup_at_equal_loss_has_the_measured_range(hf_diloco, num_learners, lowest_of, highest_of):
-    out = hf_diloco("plan", "1M", "--learners", num_learners)[1]
-    expected = num_learners * MEASURED_EFFICIENCIES[lowest_of][0], num_learners * MEASURED_EFFICIENCIES[highest_of][1]
+@pytest.mark.parametrize(("num_learners", "num_merges", "row"), [(4, 100, 0), (4, 30, 1), (5, 100, 2), (16, 100, 2)])
+def test_speedup_at_equal_loss_has_the_measured_range(hf_diloco, num_learners, num_merges, row):
+    job_steps = 24 * num_merges * num_learners
+    out = hf_diloco("plan", "1M", "--learners", num_learners, "--sync-every", 24, "--job-steps", job_steps)[1]
+    measured = MEASURED_EFFICIENCIES[row]
+    expected = num_learners * measured.lowest, num_learners * measured.highest
     assert (figure(out, "equal loss +# to"), figure(out, "to #, extrapolated")) == pytest.approx(expected, abs=0.1)
 
 
-@pytest.mark.parametrize("words", [("--learners", 17), ("--sync-every", 500), ("--total-steps", 600)])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("--learners", 17),
+        ("--sync-every", 500),
+        ("--total-steps", 600),
+        ("--learners", 4, "--sync-every", 100, "--job-steps", 4000),
+        ("--learners", 16, "--sync-every", 24, "--job-steps", 10_000),
+    ],
+)
 def test_no_speedup_is_promised_outside_the_measurements(hf_diloco, words):
     assert re.search("equal loss +(not measured|measured only)", hf_diloco("plan", "1M", *words)[1])
 

@@ -6,8 +6,7 @@ import math
 import statistics
 from collections.abc import Iterator
 
-from hf_diloco.core.quality_warnings import MIN_MERGES_PER_FRAGMENT
-from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, Forecast, efficiency_range
+from hf_diloco.simulate.forecast import Forecast, efficiency_range
 
 LONG_SYNC_EVERY = 200  # about the longest interval that is predicted for a job of benchmarks/quality/speedup.py
 _DAY_SECONDS = 24 * 3600
@@ -40,12 +39,16 @@ def _speedup(forecast: Forecast) -> str:
         return "no faster than one machine"
     if forecast.needs.config.recipe_learners != 1:
         return "measured only for runs that share a one-machine recipe"
-    if forecast.needs.sync_every > LONG_SYNC_EVERY or forecast.num_intervals < MIN_MERGES_PER_FRAGMENT:
+    if forecast.needs.sync_every > LONG_SYNC_EVERY:
         return "not measured with merges this rare"
-    if (efficiencies := efficiency_range(forecast.site.num_learners)) is None:
-        return f"not measured with more than {max(MEASURED_EFFICIENCIES)} learners"
-    lowest, highest = efficiencies
-    return f"{lowest * speedup:.1f} to {highest * speedup:.1f}, extrapolated from small models"
+    num_learners, num_merges = forecast.site.num_learners, round(forecast.num_intervals)
+    merges = f"{num_merges:,} merge{'s' * (num_merges != 1)} per fragment"
+    if (measured := efficiency_range(num_learners, num_merges)) is None:
+        return f"not measured with {num_learners} learners and {merges}"
+    return (
+        f"{measured.lowest * speedup:.1f} to {measured.highest * speedup:.1f}, extrapolated from small models for "
+        f"{merges}. A larger model may gain less."
+    )
 
 
 def _syncer_hosts(forecast: Forecast) -> str:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_batch
 from hf_diloco.core.settings import SyncerConfig, with_implied_settings
@@ -19,9 +19,24 @@ from hf_diloco.simulate.job_time import job_seconds
 from hf_diloco.simulate.plan import Needs, Site, goodput, recommended
 
 EXAMPLE_NUM_STEPS = 10_000
-# The efficiency is the speedup at equal held-out loss, per machine. These are its lowest and highest values in
-# benchmarks/quality/speedup.py, for runs of up to 4 learners and for the larger ones, which have 16.
-MEASURED_EFFICIENCIES = {4: (0.61, 0.99), 16: (0.44, 0.71)}
+
+
+class Efficiencies(NamedTuple):
+    """The speedups at equal held-out loss, per machine, of the measured runs of one kind."""
+
+    max_learners: int
+    min_merges: int  # of each fragment
+    lowest: float  # of all these runs
+    highest: float  # of the largest model among them, because tiny models gain more than a user's is likely to
+
+
+# A job belongs to the first row that admits it. The runs are those of speedup.py and larger_model.py in
+# benchmarks/quality, with which tests/test_speedup_benchmark.py compares this table.
+MEASURED_EFFICIENCIES = (
+    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.77),
+    Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.63),
+    Efficiencies(max_learners=16, min_merges=45, lowest=0.44, highest=0.71),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,11 +156,9 @@ class Forecast:
         return self.site.num_learners * (self.upload_bytes + self.download_bytes)
 
 
-def efficiency_range(num_learners: int) -> tuple[float, float] | None:
-    """Return the measured range for a number of learners, or ``None`` if no run had as many."""
-    few, many = MEASURED_EFFICIENCIES
-    if num_learners > many:
-        return None
-    lowest, _ = MEASURED_EFFICIENCIES[few if num_learners <= few else many]
-    _, highest = MEASURED_EFFICIENCIES[few if num_learners < many else many]
-    return lowest, highest
+def efficiency_range(num_learners: int, num_merges: float) -> Efficiencies | None:
+    """Return the results of the runs that resemble a job, or ``None`` if no such run was measured."""
+    for row in MEASURED_EFFICIENCIES:
+        if num_learners <= row.max_learners and num_merges >= row.min_merges:
+            return row
+    return None
