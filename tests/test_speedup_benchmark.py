@@ -92,7 +92,7 @@ def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, mon
     def check():
         runs = speedup.Runs(tmp_path / "results.jsonl")
         is_met = speedup.meets_target(row, runs, [0, 1, 2], compares=False)
-        return is_met, speedup.cells(row, runs)["Speedup (without the option)"]
+        return is_met, speedup.cells(row, runs)["Speedup (without `--recipe-learners`)"]
 
     monkeypatch.setattr(results, "training_stamp", lambda _, is_baseline: source)
     monkeypatch.setattr(results, "train_alone", lambda recipe, seed: results.Outcome(1.0, recipe.seconds))

@@ -185,7 +185,7 @@ def cells(row: Row, runs: Runs) -> dict[str, str]:
         "Accumulation": str(job.accumulation),
         "Machines": f"{job.num_machines}, {job.links}",
         **shared,
-        "Speedup (without the option)": ", ".join(_comparison(row, record, runs) for record in records),
+        "Speedup (without `--recipe-learners`)": ", ".join(_comparison(row, record, runs) for record in records),
     }
 
 
