@@ -58,11 +58,14 @@ def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(quality)
         assert f"{label}: {losses[name]:.3f}" in read("docs/larger-model.svg")
     for name in larger.FLEETS:
         assert f"{100 * (losses[name] / losses['alone'] - 1):.1f} % higher" in read("README.md")
+        speedup = records["alone"].seconds_until(losses[name]) / records[name].outcome.seconds
+        assert f"a speedup of at most {speedup:.1f}." in read("README.md")
+        assert f"{speedup:.1f} times as fast" in read("docs/larger-model.svg")
+    assert f"{100 * math.expm1(losses['home'] - losses['alone']):.0f} % in perplexity" in read("README.md")
 
 
-def test_pages_show_the_stored_result_of_the_whole_job():
+def test_manual_shows_the_stored_result_of_the_whole_job():
     result = json.loads(read("benchmarks/network/whole_job_results.json"))
-    assert "SmolLM2-135M with LoRA at a speedup of {speedup:.1f}.".format(**result) in read("README.md")
     text = "is {speedup:.2f}.** The held-out loss falls from {base_loss:.3f} to {loss:.3f}, against {loss_alone:.3f}"
     assert text.format(**result) in read("docs/benchmarks.md")
 

@@ -31,6 +31,15 @@ def test_readme_compares_all_situations_on_the_same_seeds(load):
     assert {tuple(sorted(runs.stored(row.job))) for row in speedup.SITUATIONS.values()} == {(101, 102, 103)}
 
 
+def test_readme_says_what_sixteen_machines_cost_in_loss(load):
+    speedup = load("speedup")
+    runs = speedup.Runs(speedup.RESULTS)
+    job = speedup.SITUATIONS["Pre-training, 16 machines"].job
+    alone = runs.stored(job.recipe)
+    changes = [100 * (record.outcome.loss / alone[seed].outcome.loss - 1) for seed, record in runs.stored(job).items()]
+    assert f"{min(changes):.1f} to {max(changes):.1f} % higher in loss" in speedup.README.read_text("utf-8")
+
+
 def row_of_plan(job, outcome):
     # Machines beyond the accumulation enlarge the batch, which leaves fewer steps.
     num_steps = job.recipe.num_steps * min(job.accumulation / job.num_machines, 1)

@@ -24,6 +24,7 @@ TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
 CURVE_COLORS = {"alone": "#768390", "spot": "#14b8a6", "home": "#f59e0b"}
 MAX_PERCENT = 105
+SHOWN_LOSSES = (2.75, 4.25)  # The first losses are left out, so that the final ones can be told apart.
 
 
 def retained_work(result: Result) -> list[list[float]]:
@@ -67,16 +68,30 @@ def draw_race(results: list[Result]) -> plt.Figure:
     return figure
 
 
+def draw_equal_loss(axis: plt.Axes, fleet: larger_model.Record, alone: larger_model.Record, color: str) -> None:
+    """Connect the end of a fleet's run with the point at which one machine has the same loss."""
+    loss = fleet.outcome.loss
+    hours, hours_alone = fleet.outcome.seconds / 3600, alone.seconds_until(loss) / 3600
+    axis.plot([hours, hours_alone], [loss, loss], ":o", markevery=[-1], markersize=5, fillstyle="none", color=color)
+    text = f"same loss, {hours_alone / hours:.1f} times as fast"
+    middle = (hours + hours_alone) / 2, loss
+    axis.annotate(text, middle, xytext=(0, -11), textcoords="offset points", ha="center", color=color, fontsize=9)
+
+
 def draw_curves(records: dict[str, larger_model.Record]) -> plt.Figure:
     """Return a figure with the held-out loss of the larger model's runs. A dot marks the saved model."""
-    figure, axis = plt.subplots(figsize=(7.5, 3.6), layout="constrained")
+    figure, axis = plt.subplots(figsize=(7.5, 4), layout="constrained")
     for name, record in records.items():
         outcome = record.outcome
         seconds, losses = zip(*record.curve, (outcome.seconds, outcome.loss), strict=True)
         hours = [one / 3600 for one in seconds]
         label = f"{larger_model.LABELS[name]}: {outcome.loss:.3f}"
+        if outcome.num_failures:
+            label += f" ({outcome.num_failures} crashes)"
         axis.plot(hours, losses, "-o", markevery=[-1], markersize=5, color=CURVE_COLORS[name], label=label)
-    axis.set(xlim=(0, None), xlabel="Simulated hours", ylabel="Held-out loss")
+        if name in larger_model.FLEETS:
+            draw_equal_loss(axis, record, records["alone"], CURVE_COLORS[name])
+    axis.set(xlim=(0, None), ylim=SHOWN_LOSSES, xlabel="Simulated hours", ylabel="Held-out loss (lower is better)")
     axis.spines[["top", "right"]].set_visible(False)
     axis.legend(title="Final loss after the same tokens", alignment="left", frameon=False)
     return figure
