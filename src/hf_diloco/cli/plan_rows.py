@@ -45,10 +45,9 @@ def _speedup(forecast: Forecast) -> str:
     merges = f"{num_merges:,} merge{'s' * (num_merges != 1)} per fragment"
     if (measured := efficiency_range(num_learners, num_merges)) is None:
         return f"not measured with {num_learners} learners and {merges}"
-    return (
-        f"{measured.lowest * speedup:.1f} to {measured.highest * speedup:.1f}, extrapolated from small models for "
-        f"{merges}. A larger model may gain less."
-    )
+    lowest, highest = f"{measured.lowest * speedup:.1f}", f"{measured.highest * speedup:.1f}"
+    estimate = f"about {lowest}" if lowest == highest else f"{lowest} to {highest}"
+    return f"{estimate}, extrapolated from small models for {merges}. A larger model may gain less."
 
 
 def _syncer_hosts(forecast: Forecast) -> str:
