@@ -33,7 +33,7 @@ class Efficiencies(NamedTuple):
 # A job belongs to the first row that admits it. The runs are those of speedup.py and larger_model.py in
 # benchmarks/quality, with which tests/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
-    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.77),
+    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.78),
     Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.63),
     Efficiencies(max_learners=16, min_merges=45, lowest=0.44, highest=0.71),
 )
