@@ -65,7 +65,7 @@ The run has finished after *: recipe step 40 of 40
 Trained on * tokens in 640 examples; last training loss *
 Learner 0 spent * starting, * training and * finishing
 Learner 1 spent * starting, * training and * finishing
-Merged work by learner: *% (0), *% (1)
+Merged work of learners 0, 1: *%, *%
 Time of 2 machines: *% merged, 0% lost, *% absent, *% starting or waiting
 * merges, mean participants *, total traffic *B
 To free *, delete the checkpoints: rm -r -- runs/a/checkpoints*

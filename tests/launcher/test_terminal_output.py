@@ -103,7 +103,7 @@ def test_healthy_day_prints_at_most_500_lines_of_120_columns(output_of, eval_eve
         "The run has finished after 1 day, 0:01:00: global step 86,400 of 86,400",
         "Trained on 691,200,000,000 tokens in 86,400,000 examples; last training loss 2.0000",
         *([unknown] if eval_every else []),
-        "Merged work by learner: 6% (0), 6% (1), 6% (2), 6% (3), 6% (4), 6% (5), 6% (6), 6% (7), 50% (8 more)",
+        "Merged work of learners 0, 1, 2, 3, 4, 5, 6, 7: 6%, 6%, 6%, 6%, 6%, 6%, 6%, 6%; of 8 more: 50%",
         "Time of the machines: unknown, because no learner's speed was measured",
         "86,400 merges, mean participants 7.90, total traffic 17.3 TB",
         "model: run/model",

@@ -87,7 +87,7 @@ def _learner_line(learner: LearnerStatus, status: Status) -> str:
     if row["lr"] != MISSING:
         known.append(f"lr {row['lr']}")
     if row["sends"] != MISSING:
-        known.append(f"sends {row['sends']}")
+        known.append(f"sends {word(learner.wire_format)} every {count(learner.sync_every)} steps")
     if learner.host_name and len({other.host_name for other in status.learners}) > 1:
         known.append(f"on {word(learner.host_name, 64)}")
     return f"learner {row['learner']}: {', '.join(filter(None, known))}"

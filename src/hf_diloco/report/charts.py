@@ -175,7 +175,8 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
         # The curve averages over its bins, so the single steps that the page's tile shows are marked separately.
         figure.add_scatter(
             x=time.range[1:], y=[timeline.training_loss], name="last training loss", mode="markers",
-            marker={"symbol": "diamond", "size": 8}, cliponaxis=False, legend="legend2", row=1, col=1,
+            marker={"symbol": "diamond-open", "size": 12, "color": _ORANGE},
+            cliponaxis=False, legend="legend2", row=1, col=1,
         )  # fmt: skip
     if timeline.evaluations:
         at, losses = np.transpose(timeline.evaluations)
@@ -184,7 +185,7 @@ def _draw_loss(figure: Figure, timeline: Timeline, time: _TimeAxis, updates: Num
             y=losses,
             name="global model, evaluated",
             mode="lines+markers",  # a single evaluation would be invisible as a line
-            marker={"size": 5},
+            marker={"size": 5, "color": _TEAL},
             line={"color": _TEAL},
             legend="legend2",
             row=1,
@@ -206,7 +207,8 @@ def _draw_script_scores(figure: Figure, timeline: Timeline, time: _TimeAxis) -> 
         if points:
             at, losses = np.array(points, dtype=float).T
             figure.add_scatter(
-                x=time.place(at), y=losses, name=name, mode=mode, marker={"size": 7, "symbol": symbol},
+                x=time.place(at), y=losses, name=name, mode=mode,
+                marker={"size": 7, "symbol": symbol, "color": _VIOLET},
                 line={"color": _VIOLET}, cliponaxis=False, legend="legend2", row=1, col=1,
             )  # fmt: skip
 
@@ -278,7 +280,7 @@ def details(timeline: Timeline) -> list[Figure]:
         values = np.interp(time.edges, [*at, timeline.end], totals, left=0)
         _line(tokens, time, values, name, color, width=0, stackgroup="all", showlegend=True)
     tokens.update_traces(x0=0)
-    interval = _small_figure("Steps between merges of a fragment (effective H)", time)
+    interval = _small_figure("Steps between merges of a fragment", time)
     _line(interval, time, _bridged(time.mean(at, _merges(timeline, "sync_every")), timeline.spans, time), "H", _TEAL)
     staleness = _small_figure("Staleness: steps until a learner applies a merge", time)
     _line(

@@ -39,7 +39,7 @@ def test_summary_and_report_begin_with_what_was_left_out_and_agree_on_the_payoff
     assert summary[0].startswith("The run has finished after 0:02:40")
     assert summary[1] == "The dataset of learner 1 was left out: none of its examples were merged."
     assert summary[3:5] == [
-        "Merged work by learner: 25% (0), 75% (1)",
+        "Merged work of learners 0, 1: 25%, 75%",
         "The run took 0:02:40; the fastest learner (1) alone would need about 0:03:20, plus evaluations and outages",
     ]
     timeline = Timeline().read(lines(2, 5))
@@ -59,8 +59,8 @@ def test_unread_examples_are_left_out_only_in_a_finished_run_by_epochs():
 
 def test_payoff_of_one_learner_of_many_and_of_an_earlier_release():
     assert payoff_lines(status_of([1000])) == []
-    assert payoff_lines(status_of([1000] * 100))[0].endswith("1% (7), 92% (92 more)")
-    assert payoff_lines(status_of([1000, 0], run_seconds=None)) == ["Merged work by learner: 100% (0), 0% (1)"]
+    assert payoff_lines(status_of([1000] * 100))[0].endswith("6, 7: 1%, 1%, 1%, 1%, 1%, 1%, 1%, 1%; of 92 more: 92%")
+    assert payoff_lines(status_of([1000, 0], run_seconds=None)) == ["Merged work of learners 0, 1: 100%, 0%"]
 
 
 @pytest.mark.parametrize(

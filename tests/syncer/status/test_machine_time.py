@@ -126,3 +126,8 @@ def test_remedy_for_a_lost_site_admits_it_again_if_it_was_evicted(is_evicted):
     (remedy,) = caveats(FINISHED, status, [])
     assert "`hf-diloco syncer --extend --listen host:1 --run-dir 'my run'`" in remedy
     assert ("`hf-diloco evict 'my run' 1 --undo`" in remedy) is is_evicted
+
+
+@pytest.mark.parametrize(("lost_seconds", "text"), [(0, ", 0% lost"), (0.5, ", under 1% lost")])
+def test_small_loss_is_not_rounded_to_nothing(lost_seconds, text):
+    assert text in machine_time_line(status_of(learner(90), learner(80, lost_seconds)))

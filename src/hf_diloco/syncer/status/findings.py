@@ -37,11 +37,12 @@ def _shares_line(status: Status) -> str:
     total = status.tokens.merged
     largest = sorted(status.learners, key=lambda row: -row.tokens_merged)[:_MAX_LEARNERS]
     largest.sort(key=lambda row: row.learner_id)
-    shares = [f"{row.tokens_merged / total:.0%} ({row.learner_id})" for row in largest]
+    ids = ", ".join(str(row.learner_id) for row in largest)
+    shares = ", ".join(f"{row.tokens_merged / total:.0%}" for row in largest)
     if num_others := len(status.learners) + status.departed_learners - len(largest):
         num_tokens = total - sum(row.tokens_merged for row in largest)
-        shares.append(f"{num_tokens / total:.0%} ({num_others:,} more)")
-    return f"Merged work by learner: {', '.join(shares)}"
+        shares += f"; of {num_others:,} more: {num_tokens / total:.0%}"
+    return f"Merged work of learners {ids}: {shares}"
 
 
 def _time_line(status: Status) -> str:

@@ -65,7 +65,8 @@ def machine_time_line(status: Status) -> str:
         return "Time of the machines: unknown, because no learner's speed was measured"
     machines = f"{time.num_machines:,} machine{'s' * (time.num_machines > 1)}"
     pending = f"{time.pending:.0%} pending, " if round(time.pending, 2) else ""
+    lost = "under 1%" if 0 < time.lost < 0.01 else f"{time.lost:.0%}"
     return (
-        f"Time of {machines}: {time.merged:.0%} merged, {pending}{time.lost:.0%} lost, {time.absent:.0%} absent, "
+        f"Time of {machines}: {time.merged:.0%} merged, {pending}{lost} lost, {time.absent:.0%} absent, "
         f"{time.waiting:.0%} starting or waiting"
     )
