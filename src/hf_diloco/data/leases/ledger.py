@@ -243,7 +243,8 @@ class DataLedger:
             self._held_back.discard(learner_id)
             return max_steps * step_size
         self._held_back.add(learner_id)
-        # Without active peers, the limit comes from a learner that takes the rest after its evaluation.
+        # `peers` includes this learner. If it is the only one, it was limited in favor of a learner that has paused to
+        # evaluate, and that one will train the rest.
         if len(peers) == 1 or any(map(self._has_work, peers.keys() - self._held_back)):
             return 0
         return math.inf

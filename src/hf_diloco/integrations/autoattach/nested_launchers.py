@@ -52,7 +52,9 @@ def _patch_accelerate(module: Any) -> None:
     @functools.wraps(original)
     def prepare(args: Any) -> tuple[list[str], dict[str, str]]:
         command, environment = original(args)
-        if is_launcher(sys.orig_argv):  # any other program continues after the script
+        # `accelerate launch` ends with the script, so the script can replace its process. A program that calls the
+        # launcher as a function may have more to do afterwards.
+        if is_launcher(sys.orig_argv):
             become_script(command, environment | own)
         return command, environment | own
 

@@ -13,7 +13,8 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.saved_work import SavedFragment, SentWork, Work
 
 _CARRY_LIMIT = 4  # local progress is discarded if it is still unmerged this many times H steps after a request
-_DIVERGED_INTERVALS = 2  # without a global update, after which a learner has diverged
+# A learner has diverged after this many merge intervals without a global update. See algorithm/divergence.py.
+_DIVERGED_INTERVALS = 2
 _MIN_INTERVAL_STEPS = 16  # models take some steps to drift apart, however often they are usually merged
 
 

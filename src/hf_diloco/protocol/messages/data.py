@@ -54,7 +54,9 @@ class DataLease:
     bookmark: str = ""  # On request, this is the first line of the run's bookmark. See data/leases/bookmark.py.
     bookmark_files: str = ""  # This is its second line, if that has changed.
     starts_pass_early: bool = False  # A reader leaves the rest of a pass to others; see data/leases/file_leases.py.
-    bad_batches: tuple[Spans, ...] = ()  # These skipped batches of a map-style dataset are new to the learner.
+    # The run has quarantined these batches of a map-style dataset, so the learner skips their examples in every epoch.
+    # Those that it has already received are left out. See `DataRequest.num_bad_batches`.
+    bad_batches: tuple[Spans, ...] = ()
 
     @property
     def spans(self) -> Spans:

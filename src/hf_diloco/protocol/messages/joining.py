@@ -45,7 +45,7 @@ class Hello:
     recipe_position: RecipePosition | None = None  # Its checkpoint holds this if it is from a run with a recipe.
     run_key: str = ""  # This comes from the last `Welcome`, or before that from its checkpoint.
     kept: tuple[int, ...] = ()  # These fragments were applied with `Applied.keeps_local`.
-    roundings: tuple[Rounding | None, ...] = ()  # Each fragment has the `Applied.rounding` of its version.
+    roundings: tuple[Rounding | None, ...] = ()  # How each version in `held` was compressed. None means exact.
     download_seconds_per_byte: float | None = None  # The learner measured this on its previous connection.
     weights_digest: str = ""  # Learners that loaded the same weights send the same digest. It is empty if unknown.
     has_base_files: bool = False  # Its weights may come from safetensors files that the syncer can get itself.

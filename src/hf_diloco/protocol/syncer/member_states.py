@@ -127,7 +127,8 @@ INSTRUCTION_TRANSITIONS: Transitions[Event, Instruction] = {
 _RESUMING = {Activity.STANDING_BY: Activity.ACTIVE, **ignored_in(Activity.ACTIVE, Activity.OUT_OF_DATA, *FINISHED)}
 
 ACTIVITY_TRANSITIONS: Transitions[Event, Activity] = {
-    # A new connection has lost the requests for its last updates, so a learner begins to stand by again.
+    # A learner that stands by is asked for its last updates, but those requests are lost with its connection. After
+    # reconnecting, it counts as active until it reports again that it stands by, so that it is asked again.
     Event.CONNECTS: _RESUMING,
     Event.LACKS_DATA: {
         Activity.ACTIVE: Activity.OUT_OF_DATA,
