@@ -38,6 +38,15 @@ class Dequantizable(Opaque):
         return self.codes * self.scale
 
 
+class LikeNf4(Opaque):
+    @staticmethod
+    def dequantize(codes, scale):
+        return codes * scale
+
+    def get_original_weight(self):
+        return self.dequantize(self.codes, self.scale)
+
+
 class Transparent(Opaque):
     """Runs every operator on its values."""
 
@@ -54,7 +63,7 @@ def nested(codes, scale):
 
 def parameters_with(weight, *, has_adapter=True):
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    model = nn.ModuleList([nn.Linear(4, 4), nn.Linear(4, 4)])
     model[0].weight = nn.Parameter(weight, requires_grad=False)
     return ModelParameters(get_peft_model(model, LoraConfig(target_modules=["0", "1"])) if has_adapter else model)
 
@@ -63,13 +72,13 @@ def digest(weight):
     return parameters_with(weight).auxiliary_digest()
 
 
-@pytest.mark.parametrize("kind", [Opaque, Traceable, Dequantizable, Transparent, nested])
+@pytest.mark.parametrize("kind", [Opaque, Traceable, Dequantizable, LikeNf4, Transparent, nested])
 def test_base_model_is_identified_by_its_codes_and_scales(kind):
     assert digest(kind(CODES, 0.5)) == digest(kind(CODES.clone(), 0.5))
     assert len({digest(kind(CODES, 0.5)), digest(kind(CODES, 0.25)), digest(kind(CODES.T, 0.5))}) == 3
 
 
-@pytest.mark.parametrize("kind", [Dequantizable, Transparent])
+@pytest.mark.parametrize("kind", [Dequantizable, LikeNf4, Transparent])
 def test_readable_tensor_has_the_digest_of_its_values_as_in_stored_runs(kind):
     assert digest(kind(CODES, 0.5)) == digest(CODES * 0.5)
 

@@ -1,10 +1,12 @@
 """Reads frozen tensors whose class implements its own operators, such as the quantized weights of torchao.
 
 Such a *wrapper* keeps its data in inner tensors, and may support little more than a forward pass. It is *opaque* if it
-cannot even be converted to a plain tensor, as with most 4-bit layouts.
+cannot even be converted to a plain tensor, as with packed int4 layouts.
 """
 
 from __future__ import annotations
+
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -30,6 +32,8 @@ def plain_values(tensor: Tensor) -> Tensor:
     """Return the values that a wrapper stands for, on its device. Any other tensor is returned as it is."""
     if not is_wrapper(tensor):
         return tensor
+    if hasattr(tensor, "get_original_weight"):  # In torchao's NF4, `dequantize` is an internal helper.
+        return cast(Tensor, tensor.get_original_weight())
     if type(tensor).dequantize is not Tensor.dequantize:
         return tensor.dequantize()
     values = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
