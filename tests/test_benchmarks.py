@@ -69,9 +69,10 @@ def test_plan_counts_what_the_learner_beside_the_syncer_trains_during_the_last_u
     assert figures(output, "plan expects #") == pytest.approx(figures(output, "written at #"), rel=0.15)
 
 
-def test_learners_with_nearly_equal_links_deliver_once_and_together(tmp_path):
+def test_learners_with_nearly_equal_links_stop_together_and_finish_as_planned(tmp_path):
     output = run_benchmark(f"{WHOLE_JOB} cloud --steps 200 --upload-steps 700", tmp_path)
     assert figures(output, "written at #") == pytest.approx(figures(output, "plan expects #"), rel=0.05)
+    assert figures(output, r"training #.*\n.*training #") == pytest.approx([100, 100], rel=0.1)
 
 
 def test_friend_that_would_deliver_too_late_delays_neither_the_model_nor_the_plan(tmp_path):

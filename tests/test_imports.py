@@ -79,7 +79,7 @@ def test_imported_libraries_are_declared():
     imported = {name.partition(".")[0] for path in MODULES for name in imported_names(path)}
     libraries = imported - sys.stdlib_module_names - {"hf_diloco"}
     distributions = {"pyyaml" if name == "yaml" else name for name in libraries}
-    assert distributions - declared == {"deepspeed", "peft"}, "these are imported only if the script uses them"
+    assert distributions - declared == {"deepspeed", "mlflow", "peft"}, "these are imported only if the job uses them"
 
 
 def test_examples_import_only_public_names():

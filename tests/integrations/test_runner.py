@@ -22,6 +22,7 @@ from hf_diloco.integrations.shared import membership
 membership.Leader = ScriptedLearner
 """
 REPORT = "\nprint('joined for', [learner.total_steps for learner in ScriptedLearner.instances])"
+TRAINER_JOINED = "joined for [6]"  # REPORT prints this if one learner joined, with the max_steps of make_trainer.
 STEP = "weight = torch.ones(1, requires_grad=True)\nweight.sum().backward()\ntorch.optim.SGD([weight]).step()\n"
 TWO_STAGES = """
 from trainers import Trainer, TrainingArguments, make_data, make_model
@@ -65,7 +66,7 @@ trainer.model.save_pretrained(trainer.args.output_dir + "/final")
     code, log = start(body, words, module)
     assert code == 0, log
     assert f"{ATTACHED} to Trainer." in log
-    assert "joined for [6]" in log
+    assert TRAINER_JOINED in log
     assert (tmp_path / "out" / "final" / "model.safetensors").is_file()
 
 
@@ -91,7 +92,7 @@ else:
     make_trainer(Path(), DiLoCoCallback()).train()
 """
     _, log = start(body)
-    assert "joined for [6]" in log
+    assert TRAINER_JOINED in log
 
 
 def test_fails_if_script_only_trains_locally(start):
@@ -105,13 +106,13 @@ def test_attach_option_overrides_the_prediction(start):
     body = STEP + "make_trainer(Path()).train()\nif '--diloco' in sys.argv:\n    DiLoCoCallback()"
     code, log = start(body, HF_DILOCO_ATTACH="trainer")
     assert code == 0, log
-    assert "joined for [6]" in log
+    assert TRAINER_JOINED in log
 
 
 def test_optimizer_use_before_trainer_is_allowed(start):
     code, log = start(STEP + "Trainer = make_trainer\nTrainer(Path()).train()")
     assert code == 0, log
-    assert "joined for [6]" in log
+    assert TRAINER_JOINED in log
 
 
 @pytest.mark.parametrize(

@@ -424,6 +424,7 @@ def test_loopback_is_retried_after_relay_fails(syncer: NetworkSyncerLinks, monke
         until(link, LinkUp)
     finally:
         link.close()
+    assert attempts[:2] == [False, True]
 
 
 @pytest.mark.long

@@ -120,6 +120,10 @@ def test_run_ends_with_one_of_two_models_that_were_long_apart(num_steps, delay, 
 
 @pytest.mark.parametrize(("total_steps", "share"), [(110, 1 / 5), (140, 1 / 3)])
 def test_model_with_half_the_steps_counts_less_if_the_run_cannot_make_up_for_them(total_steps, share):
+    """The slow learner returns near step 85, with 40 steps against 80, so its share is 40 / (40 + 80).
+
+    If fewer than the 40 missing steps are left, its tokens count half, which gives 20 / (20 + 80).
+    """
     run, merges = start([Walker(), Walker()], [Speed(), Speed(step_seconds=2)], total_steps, **PLAIN)
     run.run(until=2.5)
     run.cut(1, 80)
