@@ -92,8 +92,7 @@ class DividedAccumulation:
         self._num_left_out = max(num_batches - count, 0)
         self._num_added = max(count - num_batches, 0)
         self.num_spare_batches += self._num_left_out
-        # Accelerate divides the loss by `num_batches`. Divide it by the mean number of batches in this learner's steps
-        # instead, so that a batch has the same weight in a short step as in a long one.
+        # With the mean, a batch counts the same in steps of different sizes.
         self._loss_factor = num_batches / schedule.mean_part(num_batches)
 
     def _wanted_share(self) -> float:
