@@ -15,6 +15,7 @@ from hf_diloco.protocol.learner.phases import PhaseTimer
 from hf_diloco.protocol.messages import Progress
 from hf_diloco.report.page import page
 from hf_diloco.report.timeline import Timeline
+from hf_diloco.storage.evaluated import nearest, stored_weights
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.phase import Phase
@@ -33,7 +34,11 @@ def end_after_one_evaluation(path, *, final_loss, stops):
     wait_until(lambda: learner._exchange.state.must_evaluate, "the request")
     learner.step(tokens=8)
     assert learner.evaluates()
-    wait_until(lambda: list(world.directory.evaluated.glob("step-*")), "the checkpoint of the evaluated model")
+    weights = learner.global_weights
+    wait_until(
+        lambda: nearest(stored_weights(world.directory.checkpoints), weights).weights.digest == weights.digest,
+        "the checkpoint of the evaluated model",
+    )
     learner.report_evaluation(2.0, 2.0)
     for parameter in model.parameters():
         parameter.data += 1

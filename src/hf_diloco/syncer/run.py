@@ -242,6 +242,8 @@ class RunCoordinator:
         if decision.saved and decision.accounted:
             hello = replace(hello, incarnation=decision.saved.incarnation)
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
+        if account.has_ended and account.steps and self.rounds.phase is RunPhase.TRAINING:
+            account.has_missed_steps |= self.outer_step > account.global_step + self.run_spec.config.sync_every
         tokens_lost = account.begin(hello)
         if self.rounds.phase is RunPhase.FINISHED:  # it only fetches the final parameters
             self.ledger.end()
@@ -297,7 +299,6 @@ class RunCoordinator:
         account = self.ledger.account(learner_id)
         if self.rounds.phase in MERGING:
             account.record_end(self.rounds.members[learner_id].standing, goodbye)
-            account.was_preempted |= goodbye.preempted and self.rounds.members.suspended_until is None
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
         how = "left" if goodbye.for_good else "disconnected"

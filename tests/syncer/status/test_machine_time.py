@@ -62,7 +62,7 @@ def test_summary_and_report_show_a_machine_that_died_halfway():
 def test_learner_that_returned_after_a_preemption_has_missed_steps():
     status = status_of(learner(90), learner(54), outer_step=90, total_steps=90, tokens_planned=1800)
     assert "is missing" not in " ".join(caveats(FINISHED, status, []))
-    status.learners[1].was_preempted = True
+    status.learners[1].has_missed_steps = True
     assert "20.0% of the planned training is missing" in " ".join(caveats(FINISHED, status, []))
 
 

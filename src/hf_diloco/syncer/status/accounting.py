@@ -86,7 +86,7 @@ class Account:
     trained_examples: dict[str, int] = field(default_factory=dict)
     merged_examples: dict[str, float] = field(default_factory=dict)
     dropped_examples: dict[str, int] = field(default_factory=dict)
-    was_preempted: bool = False
+    has_missed_steps: bool = False
     stage: str = field(default="", init=False)  # see `messages.Score`
     learning_rate: float | None = field(default=None, init=False)
     paused_seconds: float = field(default=0.0, init=False)  # time that the process spent on synchronization
@@ -273,7 +273,7 @@ class Account:
             tokens_overwritten=sum(self.overwritten.values()),
             tokens_lost_by_reason=self.tokens_lost_by_reason(),
             restarts=len({*self.trained, self.incarnation}) - 1 - self.num_resumes,
-            was_preempted=self.was_preempted,
+            has_missed_steps=self.has_missed_steps,
             updates_late=self.num_late,
             updates_refused=self.num_refused,
             resets=self.num_resets,

@@ -93,11 +93,11 @@ def _has_lost_planned_tokens(status: Status) -> bool:
 
 
 def interrupted_learners(status: Status) -> list[int]:
-    """Return the learners of a finished run that restarted, were preempted or evicted, or did not return."""
+    """Return the learners of a finished run that restarted, were away for a while, were evicted, or did not return."""
     return [
         row.learner_id
         for row in status.learners
-        if row.restarts or row.was_preempted or row.evicted or (row.state == "absent" and not row.finished)
+        if row.restarts or row.has_missed_steps or row.evicted or (row.state == "absent" and not row.finished)
     ]
 
 
