@@ -139,6 +139,19 @@ def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog):
     assert "'layers.2.bias' at the last step" in caplog.text
 
 
+def test_learner_with_rejected_updates_cannot_replace_trained_weights(run, caplog):
+    def spoil(model):
+        run.syncer._run.ledger.account(0).num_refused = 1
+        prune(model)
+
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    at_last_step(trainer, spoil)
+    run.train(trainer)
+    assert exported(run)["layers.0.weight"][0].all()
+    assert WARNING in caplog.text
+
+
 def test_learner_warns_if_the_syncer_fails_between_the_upload_and_the_second_save(run, monkeypatch, caplog):
     run = run()
     monkeypatch.setattr(service, "amend_latest", lambda *_: run.hub.drop(0, "the syncer died"))

@@ -59,7 +59,9 @@ class Amendments:
             if self._is_closed:
                 raise MessageError("its last edits came too late for the saved model")
             tokens = {who: account.tokens_trained for who, account in self._ledger.accounts.items()}
-            upload = Upload(learner_id, message, self._saved.unpack(payload, layout.shapes), tokens[learner_id])
+            # An amendment bypasses the detection of faults, so a suspect learner must not replace trained weights.
+            trained = None if self._ledger.account(learner_id).num_refused else layout.shapes
+            upload = Upload(learner_id, message, self._saved.unpack(payload, trained), tokens[learner_id])
             self._received.add(upload, tokens, step=0, sync_every=0)  # All amendments are equally recent.
             self._ledger.bytes_received += 0 if payload is None else payload.numel()
             self._senders.add(learner_id)
