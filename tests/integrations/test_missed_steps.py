@@ -224,7 +224,6 @@ def test_later_events_are_replayed_only_for_the_callback_that_froze(caplog, even
 
     for name in event, "on_step_end":
         setattr(Thaws, name, lambda self, args, state, *_, name=name, **kwargs: self.act(name, state.global_step))
-    caplog.set_level("INFO", "hf_diloco")
     model, saves = torch.nn.Linear(1, 1), Saves(lambda step: step in (10, 43))
     restart(Thaws(), saves, model=model)
     assert model.bias.requires_grad

@@ -25,6 +25,7 @@ from transformers.trainer_callback import CallbackHandler
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep, save_plain_steps
 from hf_diloco.model.stash import undoing_writes
 
@@ -148,9 +149,9 @@ class MissedSteps:
         has_frozen = id(callback) in self._freezers
         is_watched = is_first_event or (has_frozen and not all(one.requires_grad for one in self._trained))
         is_behind = catch_up.step + num_ended < count
-        if is_behind and is_first_event:
+        if is_behind and is_first_event and is_first_rank():
             text = "%s replays the step from global_step %d to %d for the callback %s"
-            logger.info(text, self._member, catch_up.step, catch_up.step + 1, key[0])
+            logger.warning(text, self._member, catch_up.step, catch_up.step + 1, key[0])
         if is_first_event or has_frozen:
             count = catch_up.step + num_ended
         # This covers all events, because `on_step_begin` may only set a flag for a later one.
