@@ -118,7 +118,7 @@ REVERTS = {
     ),
     "length: --epochs applies": Revert(TRAINER + "length.py", "if epochs is None:", "if True:", LENGTH, "override"),
     "length: epochs given as steps are pointed out": Revert(
-        "syncer/data/distribution.py", "if not steps or not spec.epoch_size:", "if True:", LOADERS, "max_steps"
+        "syncer/data/distribution.py", "if not steps or not spec.epoch_size", "if True", LOADERS, "max_steps"
     ),
     "length: a finished run can be extended": Revert(
         "syncer/service.py", "= may_extend and (", "= False and (", LENGTH, "extended"
