@@ -20,6 +20,7 @@ from hf_diloco.integrations.trainer.adapter import _call_event
 from hf_diloco.integrations.trainer.missed_steps import MAX_MISSED_STEPS, MissedSteps
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep
 from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.model.stash import Stash
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.incidents import incident_lines
 
@@ -51,6 +52,8 @@ def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], mod
     handler.on_epoch_begin(None, state, control)
     for step in range(41, 41 + num_steps):
         handler.on_step_begin(None, state, control)
+        for _ in range(8):
+            handler.on_substep_end(None, state, control)
         state.global_step += 1
         handler.on_step_end(None, state, control)
         assert type(state.global_step) is int
@@ -269,6 +272,38 @@ def test_replayed_edit_is_undone_if_the_run_has_passed_its_step(steps, num_kept,
     assert callback.num_edits == model.unsaved.item() == len(steps)
     assert [model.weight.item() - 1, model.frozen.item(), model.running_mean.item()] == [num_kept] * 3
     assert model.bias.item() == 6
+
+
+def test_batches_of_a_replayed_step_share_one_copy_of_the_model(monkeypatch):
+    class Edits(Asks):
+        def on_substep_end(self, *args, **kwargs):
+            if self.seen[-1] == 39:
+                model.bias.data.add_(1)
+                model.mask.fill_(True)
+
+    copied, put = [], Stash.put
+    monkeypatch.setattr(Stash, "put", lambda self, tensor: copied.append(tensor) or put(self, tensor))
+    model, callback = torch.nn.LayerNorm(1), Edits(lambda step: step == 39)
+    model.register_buffer("mask", torch.tensor(False))
+    model.register_buffer("phase", torch.tensor(1j, dtype=torch.complex128))
+    restart(callback, model=model)
+    assert (model.bias.item(), model.mask.item()) == (0, False)
+    assert len(copied) == len(model.state_dict())
+
+
+def test_pruned_weights_stay_zero_through_the_repeated_first_step():
+    class Masks(TrainerCallback):
+        def on_step_begin(self, *args, **kwargs):
+            self.mask = model.bias != 0
+
+        def on_step_end(self, *args, **kwargs):
+            model.bias.data.mul_(self.mask)
+
+    model = torch.nn.LayerNorm(1)
+    optimizer = TrainerCallback()
+    optimizer.on_substep_end = lambda *args, **kwargs: setattr(model.bias, "data", model.bias.data + 1)
+    restart(Masks(), optimizer, model=model)
+    assert model.bias.item() == 0
 
 
 def test_new_process_does_not_reset_a_trained_layer_again(run):

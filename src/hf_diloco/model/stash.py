@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.model.stored import Stored, is_plain, local_shard
+from hf_diloco.model.stored import Stored, checksum, is_plain, local_shard
 
 logger = logging.getLogger(__name__)
 
@@ -65,17 +65,39 @@ class Stash(ExitStack):
         return load
 
 
-@contextmanager
-def undoing_writes(tensors: Callable[[], Mapping[str, Stored]]) -> Iterator[None]:
-    """Restore this rank's part of some tensors after a block. They are looked up again, in case it replaces one."""
-    with Stash() as stash:
-        shards = {name: local_shard(stored.tensor) for name, stored in tensors().items()}
-        backups = {(name, shard.shape): stash.put(shard) for name, shard in shards.items() if is_plain(shard)}
+class Backup:
+    """Undoes writes into this rank's part of some tensors. They are looked up each time, in case one is replaced."""
+
+    def __init__(self, tensors: Callable[[], Mapping[str, Stored]]) -> None:
+        self._tensors = tensors
+        self._stash = Stash()
+        self._copies: dict[tuple[str, torch.Size, int], Callable[[], Tensor]] = {}
+
+    @contextmanager
+    def undoing_writes(self, *, is_frequent: bool) -> Iterator[None]:
+        """Restore the tensors after a block. Frequent blocks copy only those whose checksum has changed."""
+        if not is_frequent:  # A checksum misses a permutation.
+            self.close()
+        before = {}
+        for name, shard in self._shards().items():
+            key = before[name, shard.shape] = name, shard.shape, checksum(shard)
+            if key not in self._copies:
+                self._copies[key] = self._stash.put(shard)
         yield
-        for name, stored in tensors().items():
-            shard = local_shard(stored.tensor)
-            if load := backups.get((name, shard.shape)):
-                shard.data.copy_(load())
+        for name, shard in self._shards().items():
+            old_key = before.get((name, shard.shape))
+            if old_key and not (is_frequent and old_key == (name, shard.shape, checksum(shard))):
+                shard.data.copy_(self._copies[old_key]())
+
+    def close(self) -> None:
+        """Release the copies. The next block makes new ones."""
+        self._stash.close()
+        self._stash = Stash()
+        self._copies.clear()
+
+    def _shards(self) -> dict[str, Tensor]:
+        shards = {name: local_shard(stored.tensor) for name, stored in self._tensors().items()}
+        return {name: shard for name, shard in shards.items() if is_plain(shard)}
 
 
 def _transfer(move: Callable[[memoryview], int | None], tensor: Tensor) -> None:

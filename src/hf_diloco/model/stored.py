@@ -20,7 +20,7 @@ from hf_diloco.model.regions import Region
 from hf_diloco.model.subclasses import plain_values
 
 LOW_PRECISION = (torch.bfloat16, torch.float16)
-_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 _SUM_CHUNK_SIZE = 1 << 20  # values; summing makes an int64 copy
 _PLACEMENTS = {"Replicate", "Shard", "_StridedShard"}  # by name, because the last class is private
 SUPPORTED_LAYOUTS = (
@@ -222,7 +222,7 @@ def is_plain(tensor: Tensor) -> bool:
 def checksum(tensor: Any) -> int:
     """Compute a cheap checksum of the local shard of a tensor by summing its values reinterpreted as integers."""
     held = local_shard(tensor)
-    bits = held.detach().view(_INTEGERS[held.element_size()]).reshape(-1)
+    bits = held.detach().reshape(-1).view(_INTEGERS.get(held.element_size(), torch.int64))
     return int(sum(part.sum() for part in torch.split(bits, _SUM_CHUNK_SIZE)))
 
 

@@ -7,7 +7,7 @@ checkpoints and the other callbacks follow the run, and no event is added.
 Only ``on_step_begin`` is replayed. In the later events, callbacks save, evaluate and record the count, so they need a
 plain integer, and must not overwrite the results of step 10. Those events are replayed only for a callback that has
 itself frozen a parameter. What a callback writes into the model in a replayed step is undone, because the run's model
-already has that edit.
+already has that edit. Step 0 is exempt: every callback sees it, also one that must mask pruned weights at each step.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep, save_plain_steps
-from hf_diloco.model.stash import undoing_writes
+from hf_diloco.model.stash import Backup
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +89,8 @@ class MissedSteps:
         self._member = member
         self._skipped = skipped
         self._trained = member.parameters.trainable.values()
+        self._backup = Backup(member.parameters.run_tensors)
+        hooks.callback(self._backup.close)
         self._freezers: set[int] = set()
         self._keys: dict[int, _Key] = {}
         self._catch_ups: dict[_Key, CatchUp] = {}
@@ -109,6 +111,7 @@ class MissedSteps:
         """Choose the step that each callback sees next."""
         if self.is_done:
             return
+        self._backup.close()
         # Rank 0 may be the only one to compare the count.
         for of_rank in self._member.data.gather(dict(self._comparisons)):
             for key, comparisons in of_rank.items():
@@ -157,7 +160,7 @@ class MissedSteps:
         # This covers all events, because `on_step_begin` may only set a flag for a later one.
         may_repeat_edit = is_behind and catch_up.step in self._skipped and _has_own_code(callback, event)
         asked = Comparisons()
-        with undoing_writes(self._member.parameters.run_tensors) if may_repeat_edit else nullcontext():
+        with self._backup.undoing_writes(is_frequent=event == "on_substep_end") if may_repeat_edit else nullcontext():
             # A callback is most likely to store the count of the step that it has waited for, so that is a plain int.
             if is_watched and not catch_up.is_awaited:
                 _send_watched(send, WatchedStep(count, catch_up.step, asked))
