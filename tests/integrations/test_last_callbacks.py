@@ -9,6 +9,7 @@ from trainers import DEADLINE_SECONDS, adapter
 from transformers import TrainerCallback
 
 from hf_diloco.core import auxiliary
+from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.syncer import service
 from hf_diloco.syncer.export.model_directory import export_checkpoint
@@ -111,22 +112,49 @@ def test_edit_does_not_hide_the_training_of_an_extension(run):
     torch.testing.assert_close(exported(second), dict(trainer.model.state_dict()), rtol=0, atol=0)
 
 
-def test_weights_that_are_swapped_for_the_last_evaluation_are_not_saved(run, caplog):
+@pytest.mark.parametrize("event", ["on_evaluate", "on_train_end"])
+def test_weights_that_are_swapped_for_the_last_evaluation_are_not_saved(run, caplog, event):
     class Swaps(TrainerCallback):
         def on_step_end(self, args, state, control, model, **kwargs):
             if control.should_evaluate:
                 self.weight = model.layers[0].weight.detach().clone()
                 prune(model)
 
-        def on_evaluate(self, args, state, control, model, **kwargs):
+        def restore(self, args, state, control, model, **kwargs):
             model.layers[0].weight.data.copy_(self.weight)
 
+    setattr(Swaps, event, Swaps.restore)
     run, swaps = run(), Swaps()
     trainer = learner(run, 0, table(16), max_steps=2, eval_strategy="steps", eval_steps=2)
     trainer.add_callback(swaps)
     run.train(trainer)
     assert torch.equal(exported(run)["layers.0.weight"], swaps.weight)
     assert WARNING not in caplog.text
+
+
+def test_edit_is_saved_although_the_model_changes_again_at_the_end_of_training(run):
+    class Converts(TrainerCallback):
+        def on_train_end(self, args, state, control, model, **kwargs):
+            self.weight = model.layers[0].weight.detach().clone()
+            model.half()
+
+    run, converts = run(), Converts()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    at_last_step(trainer, prune)
+    trainer.add_callback(converts)
+    run.train(trainer)
+    assert not converts.weight[0].any()
+    assert torch.equal(exported(run)["layers.0.weight"], converts.weight)
+    assert adapter(trainer).member is None
+
+
+def test_missing_file_of_frozen_parameters_is_an_error(run):
+    run = run(save_every=2)
+    run.train(with_state(learner(run, 0, table(16), max_steps=2)))
+    saved = run_at_step(run.directory, 2)
+    saved.auxiliary_files()["constants"].unlink()
+    with pytest.raises((DiLoCoError, OSError), match="constants"):
+        dict(saved.auxiliary_tensors)
 
 
 def test_edit_that_is_not_finite_is_left_out_with_a_warning(run, caplog):

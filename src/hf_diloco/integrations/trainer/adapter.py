@@ -9,6 +9,7 @@ import copy
 import warnings
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from enum import Enum, auto
 from functools import partial
 from itertools import islice
@@ -152,6 +153,7 @@ class TrainerAdapter:
         trainer, handler, wrap = self.trainer, self.trainer.callback_handler, self._hooks.override
         wrap(trainer, "training_step", self._training_step)
         wrap(handler, "on_step_end", self._on_step_end)
+        wrap(handler, "on_train_end", self._on_train_end)
         if self._session.data or may_run_out_unevenly(trainer, dataloader):
             wrap(trainer, "get_batch_samples", self._get_batch_samples)
         if self._session.epochs:
@@ -337,8 +339,19 @@ class TrainerAdapter:
             best_score=score,
             num_steps=self._session.num_steps,
         )
-        self.close()
         self._ended_with_global = is_global
+        if self._session.last_step.awaits_train_end:
+            member.heartbeat.stop()  # The script's callbacks may take long.
+        else:
+            self.close()
+
+    def _on_train_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Surround the event, which calls :meth:`end` and then the script's callbacks."""
+        with closing(self):
+            control = original(*args, **kwargs)
+            if self.member is not None and self._session.last_step.awaits_train_end:
+                self._session.last_step.after_train_end()
+        return control
 
     def _exit_preempted(self, *, after: TrainerCallback | None = None) -> NoReturn:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""

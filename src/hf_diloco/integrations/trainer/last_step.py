@@ -8,6 +8,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+import torch.distributed as dist
+from torch import Tensor
+
 from hf_diloco.core.packing import is_finite
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.learner.leader import Leader
@@ -29,6 +32,8 @@ class LastStep:
         self._is_watching = False
         self._checksums: dict[str, int] = {}  # of the trained weights, after the last `on_step_end`
         self._unsaved: set[str] = set()
+        self._values: dict[str, Tensor] = {}
+        self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
 
     def finish_first(self, ending: Callable[[], None]) -> None:
         """Call ``ending`` now, unless the model has changing state, whose last values all learners must average."""
@@ -50,21 +55,36 @@ class LastStep:
                 self.amend()
 
     def amend(self) -> None:
-        """Upload the edits that have lasted, and wait until the syncer has saved them. Idempotent."""
+        """Read the edits that have lasted, and upload them unless :attr:`awaits_train_end`. Idempotent."""
         if not self._is_watching:
             return
         self._is_watching = False
         member = self._member
         if self._unsaved and all(member.data.gather(self._parameters.checksums() == self._checksums)):
+            self._global_checksums = member.learner.checksums
             member.learner.checksums = self._checksums
+            self.awaits_train_end = True
         else:
             self._unsaved.clear()
         self._unsaved |= self._on_any_rank(self._changed_state())
-        values = self._parameters.read_whole(self._unsaved)
+        self._values = self._parameters.read_whole(self._unsaved)
+        if not self.awaits_train_end:
+            self._upload()
+
+    def after_train_end(self) -> None:
+        """Upload the edits, without the trained weights if a callback has restored the global ones."""
+        # If the edit has not touched the shard of rank 0, the checksums cannot show a swap.
+        if self._checksums != self._global_checksums and self._parameters.checksums() == self._global_checksums:
+            self._unsaved -= self._checksums.keys()
+        self._upload()
+
+    def _upload(self) -> None:
+        values = {name: one for name, one in self._values.items() if name in self._unsaved}
         usable = {name: one for name, one in values.items() if one.shape == self._shapes.get(name) and is_finite(one)}
-        if self._link is not None and self._link.amend(usable, member.shutdown.interrupted):
+        if self._link is not None and self._link.amend(usable, self._member.shutdown.interrupted):
             self._unsaved -= usable.keys()
-        member.learner.wait_for_leader()
+        if dist.is_initialized():  # `on_train_end` may destroy the process group.
+            self._member.learner.wait_for_leader()
 
     def warn_if_unsaved(self) -> None:
         """Tell the user about an edit that was invalid or whose upload has failed."""
