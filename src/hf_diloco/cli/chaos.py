@@ -16,14 +16,7 @@ from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, fault_schedule
 from hf_diloco.chaos.injector import FaultInjector
 from hf_diloco.chaos.resources import ResourceMonitor
-from hf_diloco.cli.options import (
-    AccelerateConfig,
-    Module,
-    RunDir,
-    ScriptArgs,
-    script_command,
-    with_settings,
-)
+from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, ScriptArgs, script_command, with_settings
 from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError

@@ -35,7 +35,7 @@ from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
 from hf_diloco.integrations.shared.connection import become_learner
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
-from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.refusals import (
     is_earlier_stage,
     is_training_step,
@@ -252,16 +252,14 @@ class AttachedLoop:
             **self._options,
         )
         frozen = frozen_for_now(self._accelerator, self._trainable)
-        self._is_joining = True
-        try:
-            with trainable(frozen):
-                self.training = start()
-        except LearnerRefusedError:
-            if not frozen:
-                raise
-            self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
-        finally:
-            self._is_joining = False
+        with temporarily(self, "_is_joining", True):
+            try:
+                with trainable(frozen):
+                    self.training = start()
+            except LearnerRefusedError:
+                if not frozen:
+                    raise
+                self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
         self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
         self.training.contract.check_start()

@@ -8,6 +8,7 @@ from typing import Any
 
 from accelerate import Accelerator
 
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.tracker_runs import learner_name
 
 _NAME_OPTIONS = {"wandb": "name", "trackio": "name", "mlflow": "run_name", "swanlab": "experiment_name"}
@@ -34,8 +35,5 @@ def init_trackers(
         options[tracker][key] = f"{options[tracker].get(key) or project_name}-{learner}"
     settings = accelerator.project_configuration
     shared = settings.logging_dir
-    settings.logging_dir = shared and os.path.join(shared, learner)
-    try:
+    with temporarily(settings, "logging_dir", shared and os.path.join(shared, learner)):
         original(project_name, config, options)
-    finally:
-        settings.logging_dir = shared

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from itertools import islice
 from typing import Any
 
@@ -28,7 +28,7 @@ from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.model_group import ModelGroup
-from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.processes.target import LOOP_ATTACHED
@@ -126,7 +126,7 @@ class AttachedTraining:
         self._error: BaseException | None = None  # deferred, because it was raised during generator cleanup
         self._batch: Any = None  # the latest one from the training dataloader
         self._losses: dict[int, torch.Tensor] = {}  # by batch of the current update
-        self._depth = 0  # nesting depth of backward and step calls
+        self._is_inside = False  # a backward or step call
         self._reports_save = accelerator.is_main_process
         self._num_passes = 0
         self._finished_at = 0  # the script's number of updates when the run ended
@@ -188,7 +188,7 @@ class AttachedTraining:
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
-        return self._depth > 0 or optimizer is inner_optimizer(self.session.setup.optimizer)
+        return self._is_inside or optimizer is inner_optimizer(self.session.setup.optimizer)
 
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
@@ -242,12 +242,15 @@ class AttachedTraining:
         self._mark_trained()
         if torch.is_tensor(loss):
             self._losses[self._num_batches] = loss.detach().float().mean()
-        with self._inside():
+        with temporarily(self, "_is_inside", True):
             return backward()
 
     def end_batch(self, *, is_fed: bool = False) -> None:
         """Synchronize after the previous batch. ``is_fed`` indicates whether that batch was assigned by the syncer."""
-        self._raise_deferred()
+        error = self._error
+        self._error = None
+        if error is not None:
+            raise error
         if not self.is_open:
             return
         self._probe.before_batch()
@@ -280,12 +283,10 @@ class AttachedTraining:
         self.end_batch()
         if not self.is_open:
             return
-        try:
-            self.session.member.shutdown.leave(
+        with closing(self.session):
+            self.member.shutdown.leave(
                 "the script stopped training", permanently=permanently, is_early_stop=permanently
             )
-        finally:
-            self.session.close()
         if self._is_at_possible_end:
             remedy = f"To plan the run for that length, pass --epochs {self.contract.may_end_after} next time."
             say(f"the script has ended with the global model after epoch {self.contract.may_end_after}. {remedy}")
@@ -366,7 +367,7 @@ class AttachedTraining:
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.contract.check_step(self._num_passes, self._reading)
-        with self._inside():
+        with temporarily(self, "_is_inside", True):
             result = step(*args, **kwargs)
         session = self.session
         session.budget.num_taken += self._accelerator.sync_gradients
@@ -448,10 +449,8 @@ class AttachedTraining:
         return min(num_batches, int(self._accelerator.gradient_accumulation_steps))
 
     def _finish(self) -> None:
-        try:
+        with closing(self.session):
             self.session.finish()
-        finally:
-            self.session.close()
         self._finished_at = self.num_updates
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
@@ -461,20 +460,6 @@ class AttachedTraining:
                 f"average of the weights (EMA), it covers only {self._num_trained} steps. Use that of the learner that "
                 "trained longest, which a shared output directory keeps, or RUN_DIR/model."
             )
-
-    def _raise_deferred(self) -> None:
-        error = self._error
-        self._error = None
-        if error is not None:
-            raise error
-
-    @contextmanager
-    def _inside(self) -> Iterator[None]:
-        self._depth += 1
-        try:
-            yield
-        finally:
-            self._depth -= 1
 
 
 def _announce_later_training(finished: Any) -> None:

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
+
+from hf_diloco.model.stored import local_shard
 
 _NUM_SAMPLES = 64
 # A batch or an activation can have the shape of one parameter by chance.
@@ -33,12 +34,13 @@ class _Copy(NamedTuple):
 class WeightCopies:
     """Watches all tensors of this process that have the shape of a trained parameter. It waits for their devices."""
 
+    @torch.no_grad()  # Otherwise, the shard of a DTensor would be a new view.
     def __init__(self, model: nn.Module) -> None:
         trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
         gradients = [parameter.grad for parameter in trained if parameter.grad is not None]
-        own_ids = {id(_local_part(tensor)) for tensor in (*trained, *gradients, *model.buffers())}
+        own_ids = {id(local_shard(tensor)) for tensor in (*trained, *gradients, *model.buffers())}
         whole_shapes = {getattr(parameter, "ds_shape", parameter.shape) for parameter in trained}
-        shapes = whole_shapes | {_local_part(parameter).shape for parameter in trained}
+        shapes = whole_shapes | {local_shard(parameter).shape for parameter in trained}
         self._min_shapes = min(len(whole_shapes), _MIN_SHAPES)
         # A copy that is already garbage would later look as if it had been replaced.
         gc.collect()
@@ -52,12 +54,6 @@ class WeightCopies:
     def have_changed(self) -> bool:
         """Return whether the script has updated a copy of its weights since this object was created."""
         return len({copy.shape for copy in self._copies if copy.has_changed()}) >= self._min_shapes
-
-
-def _local_part(tensor: Tensor) -> Tensor:
-    # With gradients enabled, `to_local` would return a new view.
-    with torch.no_grad():
-        return tensor.to_local() if isinstance(tensor, DTensor) else getattr(tensor, "ds_tensor", tensor)
 
 
 def _is_readable(tensor: Tensor) -> bool:

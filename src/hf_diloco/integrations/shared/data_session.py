@@ -102,10 +102,6 @@ class DataSession:
             self.feed.commit(is_step=not was_skipped)
         self.overlap.step()
 
-    def finish(self) -> None:
-        """Report the last sample of trained examples."""
-        self.overlap.finish()
-
     def close(self) -> None:
         """Stop reading, and release the process group. Safe to call more than once."""
         self.overlap.close()

@@ -132,7 +132,7 @@ class Membership:
         self._ranks = ranks_of_this_learner()
         self._stop_vote = StopVote(self._ranks, self.preemption.requested, Notice.of(plugin).short_step_seconds)
         parameters = ModelParameters(model, self._ranks.bulk, self._optimizer)
-        self._parameters = parameters
+        self.parameters = parameters
         check_optimizer(self._optimizer, parameters.trainable)
         files = model_files(parameters, script.processing_class)
         self._randomness: LearnerRandomness  # after joining
@@ -201,7 +201,7 @@ class Membership:
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
             self._randomness.update()
             self._watch_rate(has_resumed=self._ranks.any(has_resumed))
-            has_data = self.data.open(self.learner, self._parameters, self._resumed_at)
+            has_data = self.data.open(self.learner, self.parameters, self._resumed_at)
             has_all_tokens = self.position.unit.follows_tokens and self.position.share >= 1
             # A script that reads its data by itself cannot be kept from its first step.
             if not has_data or (self.feed is not None and has_all_tokens and not self.learner.has_next_step()):
@@ -278,11 +278,6 @@ class Membership:
         """Count the tokens of a trained batch if the script has bypassed the model's hooks."""
         self._counter.count_unless_seen(batch)
 
-    @property
-    def parameters(self) -> ModelParameters:
-        """The tensors of the model."""
-        return self._parameters
-
     def has_peers(self) -> bool:
         """Return whether any other learner has ever joined the run. Must be called on all ranks."""
         return self._ranks.any(isinstance(self.learner, Leader) and self.learner.has_peers)
@@ -320,7 +315,7 @@ class Membership:
         """
         count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
         continues = True
-        self._parameters.check_frozen()
+        self.parameters.check_frozen()
         self._randomness.update()
         self._check_tokens(count, is_last)
         self._stop_vote.after_step()
@@ -359,7 +354,7 @@ class Membership:
 
     def _check_tokens(self, count: Count, is_last: bool) -> None:
         """Raise an error if no tokens were counted for several steps, because such steps would never be merged."""
-        if self._parameters.splits_sequences and self._ranks.rank:  # its part of each sequence may be all padding
+        if self.parameters.splits_sequences and self._ranks.rank:  # its part of each sequence may be all padding
             return
         self._num_tokens += count.tokens
         self._num_tokenless = 0 if count.tokens else self._num_tokenless + count.steps

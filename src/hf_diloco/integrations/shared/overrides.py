@@ -1,12 +1,12 @@
-"""Reversibly overrides a method of another library's object or class."""
+"""Reversibly overrides a method or an attribute of another library's object or class."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import weakref
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from types import MethodType
 from typing import Any
 
@@ -73,3 +73,14 @@ class Hooks(ExitStack):
     def override(self, target: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Install an :class:`Override`."""
         self.callback(Override(target, name, wrapper).remove)
+
+
+@contextmanager
+def temporarily(target: Any, name: str, value: Any) -> Iterator[None]:
+    """Give an attribute another value inside the block."""
+    previous = getattr(target, name)
+    setattr(target, name, value)
+    try:
+        yield
+    finally:
+        setattr(target, name, previous)

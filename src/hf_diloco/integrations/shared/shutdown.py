@@ -95,7 +95,7 @@ class Shutdown:
     def finish(self) -> None:
         """Wait for the final global parameters, unless preempted."""
         self._files.send_changes()
-        self._data.finish()
+        self._data.overlap.finish()
         evaluate = partial(self._evaluate_saved_model, nullcontext)
         self.holds_global = self._learner.finish(interrupted=self.interrupted, evaluate=evaluate)
         self.has_ended = self.holds_global or not self.stop_requested

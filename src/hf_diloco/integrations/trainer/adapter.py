@@ -22,20 +22,11 @@ from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Hooks, Override
-from hf_diloco.integrations.shared.position import (
-    checkpoint_position,
-    forget_rolled_back,
-    run_position,
-)
+from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
+from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck
-from hf_diloco.integrations.trainer.checkpoints import (
-    is_split_at_load,
-    load_all,
-    protect_checkpoints,
-    saved_position,
-)
+from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, protect_checkpoints, saved_position
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
@@ -510,12 +501,9 @@ def save(trainer: Trainer) -> None:
 def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
     """Call ``on_train_end`` on all callbacks or, if ``after`` is given, only on the callbacks that follow it."""
     handler = trainer.callback_handler
-    callbacks = handler.callbacks
-    handler.callbacks = callbacks[callbacks.index(after) + 1 :] if after is not None else callbacks
-    try:
+    first = 0 if after is None else handler.callbacks.index(after) + 1
+    with temporarily(handler, "callbacks", handler.callbacks[first:]):
         handler.on_train_end(trainer.args, trainer.state, trainer.control)
-    finally:
-        handler.callbacks = callbacks
 
 
 def _set_length(trainer: Any, member: Membership, num_to_skip: int) -> None:

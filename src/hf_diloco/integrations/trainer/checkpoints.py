@@ -13,7 +13,6 @@ from typing import Any, cast
 import torch
 from safetensors import safe_open
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel, Trainer, TrainerState, trainer_utils
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
@@ -32,6 +31,7 @@ from hf_diloco.integrations.trainer.directories import (
     newest_checkpoint,
     redirect_get_last_checkpoint,
 )
+from hf_diloco.model.stored import local_shard
 from hf_diloco.protocol.ancestry import Relation
 from hf_diloco.storage.checkpoint import replace_directory
 
@@ -199,11 +199,7 @@ def load_all(trainer: Trainer, checkpoint: str) -> None:
     with torch.no_grad():
         values = whole.state_dict()
         for name, live in model.state_dict().items():
-            _local(live).copy_(_local(values[name]))
-
-
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+            local_shard(live).copy_(local_shard(values[name]))
 
 
 def _names_in(checkpoint: Path) -> set[str]:

@@ -29,6 +29,7 @@ from typing import Any
 import msgspec
 from transformers import Trainer
 
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.results import (
     WEIGHT_KEYS,
     Priority,
@@ -143,12 +144,10 @@ class HubUpload:
         if not args and "model_name" in inspect.signature(original).parameters:
             kwargs["model_name"] = kwargs.get("model_name") or self._own.parent.name
         state = self._trainer.state
-        history = state.log_history  # the card lists every key of an evaluation as a metric
-        state.log_history = [{name: logs[name] for name in logs if name != OF_GLOBAL_MODEL} for logs in history]
-        try:
+        # The card lists every key of an evaluation as a metric.
+        history = [{name: logs[name] for name in logs if name != OF_GLOBAL_MODEL} for logs in state.log_history]
+        with temporarily(state, "log_history", history):
             return original(*args, **kwargs)
-        finally:
-            state.log_history = history
 
 
 def _is_better_than_claim(path: Path, result: Result) -> bool:

@@ -104,5 +104,5 @@ class LastStep:
         return self._state_changes.changed
 
     def _state(self) -> dict[str, Stored]:
-        tensors = self._member.parameters.auxiliary_tensors()
-        return {name: tensors[name] for name in self._member.parameters.saved_names()}
+        tensors = self._parameters.auxiliary_tensors()
+        return {name: tensors[name] for name in self._parameters.saved_names()}

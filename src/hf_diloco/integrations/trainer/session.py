@@ -15,15 +15,10 @@ from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.position import (
-    take_recipe_position,
-)
+from hf_diloco.integrations.shared.position import take_recipe_position
 from hf_diloco.integrations.shared.schedules import warn_of_length
 from hf_diloco.integrations.trainer.accumulation import trainer_step
-from hf_diloco.integrations.trainer.checkpoints import (
-    last_position,
-    saved_position,
-)
+from hf_diloco.integrations.trainer.checkpoints import last_position, saved_position
 from hf_diloco.integrations.trainer.data import TrainerData
 from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.epochs import RunEpochs

@@ -9,11 +9,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import Send, Version
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase
 from hf_diloco.protocol.syncer.members import Member
-from hf_diloco.protocol.syncer.open_rounds import (
-    AcceptUpdate,
-    OpenRounds,
-    RejectUpdate,
-)
+from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, OpenRounds, RejectUpdate
 
 _Action = AcceptUpdate | RejectUpdate | Send
 

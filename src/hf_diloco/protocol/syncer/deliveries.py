@@ -16,14 +16,7 @@ from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Send, Stop
 from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.delivery_times import DeliveryTimes
-from hf_diloco.protocol.syncer.member_states import (
-    FINISHED,
-    LINKED,
-    MAY_TRAIN,
-    Activity,
-    Event,
-    Instruction,
-)
+from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, MAY_TRAIN, Activity, Event, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.protocol.syncer.workload import Workload

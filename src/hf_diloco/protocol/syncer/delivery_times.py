@@ -10,11 +10,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 from hf_diloco.protocol.syncer.link_policy import accepts_late_updates
-from hf_diloco.protocol.syncer.member_states import (
-    WAITING,
-    Activity,
-    Connection,
-)
+from hf_diloco.protocol.syncer.member_states import WAITING, Activity, Connection
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS, Member, Members
 from hf_diloco.protocol.syncer.traffic import Traffic
 from hf_diloco.protocol.syncer.workload import Workload

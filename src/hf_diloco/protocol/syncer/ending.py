@@ -10,14 +10,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Goodbye, Released, Send, Stop, Version
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
-from hf_diloco.protocol.syncer.member_states import (
-    FINISHED,
-    IN_ROUNDS,
-    MAY_TRAIN,
-    RELEASED,
-    Activity,
-    Event,
-)
+from hf_diloco.protocol.syncer.member_states import FINISHED, IN_ROUNDS, MAY_TRAIN, RELEASED, Activity, Event
 from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member, Members
 from hf_diloco.protocol.syncer.workload import Workload
 from hf_diloco.protocol.transitions import Transitions, ignored_in, next_state

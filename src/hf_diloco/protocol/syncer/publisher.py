@@ -10,9 +10,7 @@ from hf_diloco.protocol.messages import Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.downloads import Downloads
 from hf_diloco.protocol.syncer.members import Member, Members
-from hf_diloco.protocol.syncer.open_rounds import (
-    OpenRounds,
-)
+from hf_diloco.protocol.syncer.open_rounds import OpenRounds
 from hf_diloco.protocol.syncer.shares import WorkShares
 
 
