@@ -9,6 +9,7 @@ import copy
 import warnings
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from enum import Enum, auto
 from functools import partial
 from itertools import islice
@@ -21,20 +22,11 @@ from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Hooks, Override
-from hf_diloco.integrations.shared.position import (
-    checkpoint_position,
-    forget_rolled_back,
-    run_position,
-)
+from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
+from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck
-from hf_diloco.integrations.trainer.checkpoints import (
-    is_split_at_load,
-    load_all,
-    protect_checkpoints,
-    saved_position,
-)
+from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, protect_checkpoints, saved_position
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.directories import use_learner_directory
@@ -152,6 +144,7 @@ class TrainerAdapter:
         trainer, handler, wrap = self.trainer, self.trainer.callback_handler, self._hooks.override
         wrap(trainer, "training_step", self._training_step)
         wrap(handler, "on_step_end", self._on_step_end)
+        wrap(handler, "on_train_end", self._on_train_end)
         if self._session.data or may_run_out_unevenly(trainer, dataloader):
             wrap(trainer, "get_batch_samples", self._get_batch_samples)
         if self._session.epochs:
@@ -341,8 +334,19 @@ class TrainerAdapter:
             best_score=score,
             num_steps=self._session.num_steps,
         )
-        self.close()
         self._ended_with_global = is_global
+        if self._session.last_step.awaits_train_end:
+            member.heartbeat.stop()  # The script's callbacks may take long.
+        else:
+            self.close()
+
+    def _on_train_end(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Surround the event, which calls :meth:`end` and then the script's callbacks."""
+        with closing(self):
+            control = original(*args, **kwargs)
+            if self.member is not None and self._session.last_step.awaits_train_end:
+                self._session.last_step.after_train_end()
+        return control
 
     def _exit_preempted(self, *, after: TrainerCallback | None = None) -> NoReturn:
         """Handle preemption: send the remaining progress, save a checkpoint, fire ``on_train_end`` and exit."""
@@ -501,12 +505,9 @@ def save(trainer: Trainer) -> None:
 def end_training(trainer: Trainer, *, after: TrainerCallback | None) -> None:
     """Call ``on_train_end`` on all callbacks or, if ``after`` is given, only on the callbacks that follow it."""
     handler = trainer.callback_handler
-    callbacks = handler.callbacks
-    handler.callbacks = callbacks[callbacks.index(after) + 1 :] if after is not None else callbacks
-    try:
+    first = 0 if after is None else handler.callbacks.index(after) + 1
+    with temporarily(handler, "callbacks", handler.callbacks[first:]):
         handler.on_train_end(trainer.args, trainer.state, trainer.control)
-    finally:
-        handler.callbacks = callbacks
 
 
 def _set_length(trainer: Any, member: Membership, num_to_skip: int) -> None:
