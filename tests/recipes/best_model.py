@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import torch
 from transformers import Trainer, TrainerCallback
 
+from hf_diloco.storage.saved_run import run_at_step
 from recipes.training import Attempt, marks_in, read_marks
 
 if TYPE_CHECKING:
@@ -63,3 +64,10 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     named, lowest = _loss(read_marks(Path(best[0].checkpoint)), best_after), min(map(min, losses.values()))
     if not named == best[0].loss == lowest:
         yield f"best model: the summary's has a loss of {named} and claims {best[0].loss}, but the lowest was {lowest}"
+    kept = job.directory.load_status().kept_models.get(best[0].stage)
+    if kept is None:
+        yield "best model: the syncer has no copy"
+    elif kept.is_exact:
+        stored = _loss(marks_in(run_at_step(job.directory, kept.checkpoint_step).tensors()), best_after)
+        if stored != lowest:
+            yield f"best model: the syncer's copy has a loss of {stored}, but the lowest was {lowest}"
