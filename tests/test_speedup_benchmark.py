@@ -4,6 +4,7 @@ import importlib
 import re
 
 import pytest
+import torch
 from benchmark_runs import BENCHMARKS
 
 from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, efficiency_range
@@ -120,3 +121,9 @@ def test_failures_follow_from_the_seed(load, are_shared):
     assert len(periods) == pytest.approx(1000, rel=0.1)
     assert periods == failures.periods(0, 1, 100_000) != failures.periods(0, 2, 100_000)
     assert (periods == failures.periods(1, 1, 100_000)) == are_shared
+
+
+def test_token_can_be_copied_only_after_the_same_pair_in_its_own_sequence(load):
+    tokens = torch.tensor([[1, 2, 1, 3, 1, 2, 2], [1, 2, 3, 4, 2, 3, 4]])
+    found = load("copying").can_be_copied(tokens[:, :-1], tokens[:, 1:])
+    assert found.int().tolist() == [[0, 0, 0, 0, 1, 0], [0, 0, 0, 0, 1, 1]]

@@ -114,5 +114,14 @@ class FamilyLearner(Learner):
         inputs, targets = (part.split(_EVALUATION_BATCH_SIZE) for part in self._held_out)
         return statistics.fmean(map(self._loss, inputs, targets))
 
+    @torch.no_grad()
+    def token_losses(self) -> Tensor:
+        """Return the held-out loss of each token, in the shape (sequences, tokens)."""
+        losses = []
+        for inputs, targets in zip(*(part.split(_EVALUATION_BATCH_SIZE) for part in self._held_out), strict=True):
+            logits = self.model(inputs).logits.flatten(0, 1)
+            losses.append(torch.nn.functional.cross_entropy(logits, targets.flatten(), reduction="none"))
+        return torch.cat(losses).view_as(self._held_out[1])
+
     def _loss(self, inputs: Tensor, targets: Tensor) -> Tensor:
         return torch.nn.functional.cross_entropy(self.model(inputs).logits.flatten(0, 1), targets.flatten())

@@ -191,12 +191,17 @@ def start_run(job: Job, seed: int) -> VirtualRun:
     return run
 
 
-def global_loss(run: VirtualRun, recipe: Recipe) -> float:
-    """Return the held-out loss of the syncer's model."""
+def global_model(run: VirtualRun, recipe: Recipe) -> Learner:
+    """Return a learner that holds the syncer's model."""
     judge = make_learner(recipe, run.seed)
     for name, value in run.state.tensors().items():
         judge.weights[name].data.copy_(value)
-    return judge.held_out_loss()
+    return judge
+
+
+def global_loss(run: VirtualRun, recipe: Recipe) -> float:
+    """Return the held-out loss of the syncer's model."""
+    return global_model(run, recipe).held_out_loss()
 
 
 def _train_ideally(job: Job, seed: int) -> Outcome:
