@@ -6,6 +6,7 @@ import shlex
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,11 +17,13 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
+from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint
 from hf_diloco.integrations.trainer.stage import EvaluationStage
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
 from hf_diloco.learner.leader import Leader
 from hf_diloco.monitoring.formatting import evaluation_line
 from hf_diloco.monitoring.result import selection_lines
+from hf_diloco.protocol.messages import BestModel
 from hf_diloco.report.charts import overview
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.run_directory import RunDirectory
@@ -173,6 +176,33 @@ def test_learner_loads_the_best_model_of_a_failed_one_on_shared_storage(run, tmp
     assert_equal(weights_in(second.path / "out"), weights)
     assert not (second.path / "out" / "_best").exists()
     assert "cannot load" not in caplog.text
+
+
+@pytest.mark.parametrize(("output_dir", "warns"), [("out", False), ("other", True)])
+def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path, caplog, output_dir, warns):
+    checkpoint = tmp_path / output_dir / "learner-1" / "checkpoint-2"
+    checkpoint.mkdir(parents=True)
+    best = BestModel(cost=-0.9, checkpoint=str(checkpoint), description="accuracy 0.9")
+    trainer = Mock(args=Mock(output_dir=str(tmp_path / "out" / "learner-0")))
+    member = Mock(learner=Mock(Leader, reports=Mock(best_model=best)))
+    BestCheckpoint(trainer).warn_of_better_model(member)
+    assert ("cannot load the best model of the run: accuracy 0.9" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_extension_keeps_the_exact_final_model_unless_a_callback_has_edited_it(run, is_edited):
+    class Prunes(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            if is_edited and control.should_training_stop:
+                model.lm_head.weight.data[0].zero_()
+
+    first = run()
+    first.train(selecting(first, [0.9], Prunes(), max_steps=2))
+    second = run(may_extend=True)
+    second.train(selecting(second, [], max_steps=4))
+    (best,) = best_of(second)
+    assert (best.value, best.weights.incarnation) == (0.9, 1)
+    assert ("within about 1 step" if is_edited else "kept the evaluated weights") in summary(second)
 
 
 @pytest.mark.parametrize("deleted", ["_gone-back", "_best"])

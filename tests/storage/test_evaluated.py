@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from made_up_run import MadeUpRun
 
+from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.script_results import ScriptResults, ScriptScore
@@ -62,6 +63,15 @@ def test_local_model_gets_its_checkpoint_once_the_merges_have_caught_up(run):
     assert [run.models.takes_checkpoint(run.advance().step) for _ in range(2)] == [False, True]
     assert run.kept_after_save() == [6]
     assert run.models.find(WeightsId(4)) == KeptModel(checkpoint_step=6, is_exact=False, steps_ahead=1)
+
+
+@pytest.mark.parametrize(("step", "incarnation", "num_steps"), [(8, 1, 10), (8, 2, 0), (2, 1, 6)])
+def test_weights_that_a_restore_has_lost_are_not_near_those_of_the_same_step(run, step, incarnation, num_steps):
+    assert [run.advance().step for _ in range(3)] == [2, 5, 8]
+    run.save()
+    models = BestModels(run.directory, (Fork("restore", "run", outer_step=3, incarnation=2),))
+    kept = models.find(WeightsId(step, "other", incarnation))
+    assert kept == KeptModel(checkpoint_step=9, is_exact=False, steps_ahead=num_steps)
 
 
 def test_best_model_gives_way_only_if_the_run_needs_its_space(run, monkeypatch, caplog):

@@ -326,7 +326,8 @@ class Leader(Rank):
     def global_weights(self) -> ms.WeightsId:
         """Identifies the global model that this learner holds."""
         steps = [version.outer_step if version else 0 for version in self.versions]
-        return ms.WeightsId.of_fragments(steps, [fragment.digest for fragment in self._state.fragments])
+        weights = ms.WeightsId.of_fragments(steps, [fragment.digest for fragment in self._state.fragments])
+        return weights._replace(incarnation=max(version.incarnation if version else 0 for version in self.versions))
 
     def update_files(self, files: Mapping[str, bytes]) -> None:
         """Upload updated config or tokenizer files. They are sent again after training in case the syncer restarted."""

@@ -110,7 +110,7 @@ class RunCoordinator:
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self.overlap = OverlapCheck(links, tape, self.data.coverage)
         self.health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
-        self.best_models = BestModels(run_directory)
+        self.best_models = BestModels(run_directory, self.ancestry.forks)
         self.evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape

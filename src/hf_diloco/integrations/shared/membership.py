@@ -123,6 +123,7 @@ class Membership:
         self.num_missed_steps = 0
         # The script has called `recipe_step`, so what it schedules follows the run.
         self.has_read_step = False
+        self.has_edited_final_model = False
         self.accumulation_by_hand = 1
         self._joined_at = time.monotonic()
         self._versions: object = None  # global fragment versions at the last has_new_merges() call

@@ -38,9 +38,12 @@ def current_score(member: Membership, loss: Any, *, is_swapped: bool = False) ->
 
 def current_weights(member: Membership, *, is_swapped: bool) -> WeightsId:
     """Identify the parameters that the model holds. Only rank 0 knows the global ones."""
-    if isinstance(member.learner, Leader) and (is_swapped or member.holds_global):
-        return member.learner.global_weights
-    return WeightsId(member.learner.global_step)
+    if not isinstance(member.learner, Leader):
+        return WeightsId(member.learner.global_step)
+    weights = member.learner.global_weights
+    if is_swapped or member.holds_global:
+        return weights._replace(digest="") if member.has_edited_final_model else weights
+    return WeightsId(member.learner.global_step, incarnation=weights.incarnation)
 
 
 def report_logged_loss(member: Membership, values: Mapping[str, Any]) -> None:

@@ -98,9 +98,10 @@ class BestCheckpoint:
         best = member.learner.reports.best_model if isinstance(member.learner, Leader) else None
         if best is None or (self.score is not None and _cost(self.score) <= best.cost):
             return None
-        # Another learner on the same storage saves its model to `output_dir` by itself.
-        is_own = Path(best.checkpoint).is_relative_to(os.path.abspath(self._trainer.args.output_dir))
-        return None if os.path.exists(best.checkpoint) and not is_own else best
+        # Another learner with the same `output_dir` saves its model there by itself.
+        own, path = Path(self._trainer.args.output_dir).resolve(), Path(os.path.realpath(best.checkpoint))
+        is_of_sibling = path.is_relative_to(own.parent) and not path.is_relative_to(own)
+        return None if is_of_sibling and os.path.exists(best.checkpoint) else best
 
     def _is_lost(self) -> bool:
         if self.score is None or self._inherited is None:

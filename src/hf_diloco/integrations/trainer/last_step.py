@@ -53,6 +53,7 @@ class LastStep:
             self._unsaved = self._on_any_rank({name for name, _ in edited})
             if not self._unsaved:
                 self.amend()
+            self._member.has_edited_final_model = bool(self._unsaved or self._values)
 
     def amend(self) -> None:
         """Read the edits that have lasted, and upload them unless :attr:`awaits_train_end`. Idempotent."""

@@ -16,11 +16,13 @@ class WeightsId(NamedTuple):
 
     Attributes:
         step: The mean of the steps at which the fragments were merged, or the global step of a local model.
-        digest: A hash of all fragments. It is empty for a local model.
+        digest: A hash of all fragments. It is empty for a local model, and for one that a callback has edited.
+        incarnation: The number of the syncer process that made the latest of those merges, or 0 if it is unknown.
     """
 
     step: float
     digest: str = ""
+    incarnation: int = 0
 
     @classmethod
     def of_fragments(cls, steps: Sequence[int], digests: Sequence[str]) -> WeightsId:

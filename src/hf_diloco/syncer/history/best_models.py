@@ -11,6 +11,7 @@ import logging
 import math
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_if_disk_is_full
 from hf_diloco.storage.evaluated import MAX_CANDIDATES, StoredWeights, nearest, stored_weights
 from hf_diloco.storage.run_directory import RunDirectory
@@ -26,8 +27,9 @@ _TOLERATED_RISE = 0.01  # of the evaluation loss, from its lowest value to that 
 class BestModels:
     """Matches evaluations with checkpoints. Must only be used from the event loop thread."""
 
-    def __init__(self, directory: RunDirectory) -> None:
+    def __init__(self, directory: RunDirectory, forks: tuple[Fork, ...] = ()) -> None:
         self.directory = directory
+        self._forks = forks
         self._selected: dict[str, ms.WeightsId] = {}  # by stage
         self._lowest: Evaluation | None = None
         self._candidates: dict[int, ms.WeightsId] = {}  # by the learner that is evaluating them
@@ -80,8 +82,16 @@ class BestModels:
         if (found := nearest(self._stored, weights)) is None:
             return None
         is_exact = found.weights.digest == weights.digest
-        steps_ahead = 0.0 if is_exact else found.weights.step - weights.step
+        steps_ahead = 0.0 if is_exact else self._steps_between(weights, found.weights.step)
         return KeptModel(checkpoint_step=found.outer_step, is_exact=is_exact, steps_ahead=steps_ahead)
+
+    def _steps_between(self, weights: ms.WeightsId, kept_step: float) -> float:
+        """Count the steps to a checkpoint. If a restore has lost the weights, count both histories since the fork."""
+        later = (fork.outer_step for fork in self._forks if 0 < weights.incarnation < fork.incarnation)
+        fork_step = min(later, default=math.inf)
+        if fork_step < min(weights.step, kept_step):
+            return (weights.step - fork_step) + (kept_step - fork_step)
+        return kept_step - weights.step
 
     def make_room(self, needed_bytes: float = math.inf) -> None:
         """Give up checkpoints if the disk is full, because no space is reserved for a script's best model."""

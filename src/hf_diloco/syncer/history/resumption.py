@@ -130,7 +130,7 @@ class Resumption:
         if restore is not None and restore.incarnation > history.incarnation and not history.final:
             self.warnings.append(
                 f"The run was restored from its mirror at step {restore.outer_step:,}. Later merges are lost. Learners "
-                "that are still running keep their step, so a run by steps does not make up for them."
+                "that are still running keep their step, so a run by steps makes up for them only with a recipe."
             )
         return history
 
