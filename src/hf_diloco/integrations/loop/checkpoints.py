@@ -23,7 +23,7 @@ from accelerate.utils import DistributedType, gather_object
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
-from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.position import keep_unmerged, relation_of, set_aside, shared_with_parent_error
 from hf_diloco.integrations.shared.refusals import reject, say
 from hf_diloco.integrations.shared.results import locked, replacing
@@ -70,10 +70,8 @@ class LoopCheckpoints:
         if accelerator.is_local_main_process:
             _write(own / states.PARTIAL_STATE_FILE, state)
             (own / states.STATE_FILE).unlink(missing_ok=True)
-        settings = accelerator.project_configuration
-        settings.automatic_checkpoint_naming = False
         try:
-            with unguarded():
+            with unguarded(), temporarily(accelerator.project_configuration, "automatic_checkpoint_naming", False):
                 save_state(str(own))
             if accelerator.is_local_main_process:
                 _write(own / states.STATE_FILE, state)
@@ -81,8 +79,6 @@ class LoopCheckpoints:
         except (OSError, RuntimeError):
             self.check_renamed()  # by another learner
             raise
-        finally:
-            settings.automatic_checkpoint_naming = automatic is not None
         return checkpoint
 
     def is_earlier(self, accelerator: Accelerator, output_dir: Any, state: dict[str, Any]) -> bool:

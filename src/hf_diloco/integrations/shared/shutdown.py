@@ -14,6 +14,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.model_files import ConfigFiles
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.joining import has_ended
@@ -168,15 +169,13 @@ class Shutdown:
         if self.evaluate is None:
             return None
         logger.info("%s evaluating the saved model", self)
-        self.has_ended = self._is_evaluating = True
+        self.has_ended = True
         try:
-            with loaded():
+            with temporarily(self, "_is_evaluating", True), loaded():
                 return self.evaluate()
         except Exception as error:  # the script has yet to save its results
             logger.warning("%s could not evaluate the saved model: %r", self, error)
             return None
-        finally:
-            self._is_evaluating = False
 
     @property
     def _stop_reason(self) -> str:

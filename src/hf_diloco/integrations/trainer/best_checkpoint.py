@@ -21,6 +21,7 @@ from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, position_in, saved_position
@@ -153,11 +154,9 @@ class BestCheckpoint:
         if improved is not None:
             saved_position(state).update({_SCORE: improved._asdict(), _SHARDING: self._sharding})
         elif self._inherited and self._inherited.match(f"{KEPT_BEST}/checkpoint-{best_step}"):
-            state.best_global_step = None  # Trainer would derive the old path from the step
-        try:
+            best_step = None  # Trainer would derive the old path from the step
+        with temporarily(state, "best_global_step", best_step):
             yield
-        finally:
-            state.best_global_step = best_step
         if improved is not None:
             self._replace(improved)
 

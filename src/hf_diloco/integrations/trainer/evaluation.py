@@ -14,7 +14,7 @@ import contextlib
 import json
 import os
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerState, TrainingA
 from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.scores import current_score, current_weights, finite
 from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint, keeps_best, with_metric
 from hf_diloco.integrations.trainer.checkpoints import keep_best
@@ -101,14 +102,12 @@ class Evaluations:
         """Call ``_maybe_log_save_evaluate``, swapping in the global parameters if Trainer selects a best model."""
         trainer = self._trainer
         evaluates, best = trainer.control.should_evaluate, self._best.score
-        self._on_metrics = partial(self._record, member, trainer.control.should_training_stop) if evaluates else None
-        try:
+        on_metrics = partial(self._record, member, trainer.control.should_training_stop) if evaluates else None
+        with temporarily(self, "_on_metrics", on_metrics):
             if evaluates and keeps_best(trainer.args):
                 self._select_best(member, original)
             else:
                 original()
-        finally:
-            self._on_metrics = None
         if evaluates or self._best.score != best:
             self._report(member)
         if evaluates:
@@ -160,7 +159,7 @@ class Evaluations:
                 if isinstance(member.learner, Leader):
                     member.learner.reports.send(EvaluationBegins(weights=member.learner.global_weights))
                 stack.enter_context(member.learner.published())
-                stack.enter_context(self._swapped())
+                stack.enter_context(temporarily(self, "is_swapped", True))
                 if not member.has_new_merges():  # the same model cannot improve
                     stack.enter_context(_without_early_stopping(trainer))
                     self._unchanged_swap = stack
@@ -185,7 +184,7 @@ class Evaluations:
             return None
         self._stage = self._stage or EvaluationStage.of(trainer, member.learner.run_key)
         try:
-            with self._swapped(), _without_early_stopping(trainer):
+            with temporarily(self, "is_swapped", True), _without_early_stopping(trainer):
                 metrics = trainer.evaluate(metric_key_prefix=_PREFIX)
                 found = self._describe(member, metrics, _PREFIX)
         except EvaluationAborted:
@@ -198,25 +197,14 @@ class Evaluations:
         self._report(member, found)
         return loss, score
 
-    @contextlib.contextmanager
-    def _swapped(self) -> Iterator[None]:
-        self.is_swapped = True
-        try:
-            yield
-        finally:
-            self.is_swapped = False
-
     def evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call ``Trainer.evaluate``, and record the result of a periodic evaluation."""
-        was_running = self.is_running  # with several evaluation sets, Trainer calls itself
-        self.is_running = True
-        try:
+        is_nested = self.is_running  # with several evaluation sets, Trainer calls itself
+        with temporarily(self, "is_running", True):
             metrics = original(*args, **kwargs)
-        finally:
-            self.is_running = was_running
         # A callback may evaluate on other data, such as the training set.
         has_other_data = bool(args) or kwargs.get("eval_dataset") is not None
-        if self._on_metrics and not (was_running or has_other_data):
+        if self._on_metrics and not (is_nested or has_other_data):
             self._on_metrics(metrics or {})
         return metrics
 
@@ -247,12 +235,6 @@ def _score(args: TrainingArguments, metric: float) -> float:
     return float(-metric if args.greater_is_better else metric)
 
 
-@contextlib.contextmanager
-def _without_early_stopping(trainer: Trainer) -> Iterator[None]:
-    handler = trainer.callback_handler
-    callbacks = handler.callbacks
-    handler.callbacks = [one for one in callbacks if not isinstance(one, EarlyStoppingCallback)]
-    try:
-        yield
-    finally:
-        handler.callbacks = callbacks
+def _without_early_stopping(trainer: Trainer) -> contextlib.AbstractContextManager[None]:
+    others = [one for one in trainer.callback_handler.callbacks if not isinstance(one, EarlyStoppingCallback)]
+    return temporarily(trainer.callback_handler, "callbacks", others)

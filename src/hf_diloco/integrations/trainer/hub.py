@@ -87,11 +87,8 @@ class HubUpload:
         if not self._trainer.is_world_process_zero() or (self._is_chosen and not is_ranked):
             return original(*args, **kwargs)  # other ranks only take part in saving
         if is_ranked and self._claim_upload():
-            try:
-                with contextlib.ExitStack() as self._upload:
-                    return original(*args, **kwargs)
-            finally:
-                self._upload = None
+            with contextlib.ExitStack() as upload, temporarily(self, "_upload", upload):
+                return original(*args, **kwargs)
         self._trainer.save_model(_internal_call=True)  # as the other ranks do in `original`
         if self._has_finished:
             logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
