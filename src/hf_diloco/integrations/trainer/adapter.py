@@ -326,15 +326,8 @@ class TrainerAdapter:
             self._exit_preempted(after=self._callback())
         self._evaluations.end(member)
         score = self._evaluations.best_score if has_loaded_best else None
-        is_global = score is not None if has_loaded_best else member.holds_global
-        self._outputs.end(
-            is_global=member.holds_global,
-            uploads=member.learner.uploads,
-            step=member.learner.global_step,
-            best_score=score,
-            num_steps=self._session.num_steps,
-        )
-        self._ended_with_global = is_global
+        self._outputs.end(member, best_score=score, num_steps=self._session.num_steps)
+        self._ended_with_global = score is not None if has_loaded_best else member.holds_global
         if self._session.last_step.awaits_train_end:
             member.heartbeat.stop()  # The script's callbacks may take long.
         else:

@@ -7,7 +7,6 @@ best one. Trainer would then select a new best model, and ``save_total_limit`` w
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 import shutil
@@ -25,7 +24,7 @@ from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, position_in, saved_position
-from hf_diloco.integrations.trainer.directories import KEPT_BEST, TRAINER_STATE, is_assigned
+from hf_diloco.integrations.trainer.directories import KEPT_BEST, is_assigned, read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
@@ -224,10 +223,7 @@ def _checkpoints_in(directory: Path) -> list[Path]:
 
 def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict[str, Any]]:
     """Return the evaluation and the position of a complete checkpoint, if it was the best one when it was saved."""
-    try:
-        state = json.loads((checkpoint / TRAINER_STATE).read_bytes())
-    except (OSError, ValueError):
-        return None, {}
+    state = read_state(checkpoint)
     if checkpoint.name != f"checkpoint-{state.get('best_global_step')}" or finite(state.get("best_metric")) is None:
         return None, {}
     position = position_in(state)

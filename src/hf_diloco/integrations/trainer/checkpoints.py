@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import os
@@ -29,6 +28,7 @@ from hf_diloco.integrations.trainer.directories import (
     TRAINER_STATE,
     current_learner_directory,
     newest_checkpoint,
+    read_state,
     redirect_get_last_checkpoint,
 )
 from hf_diloco.model.stored import local_shard
@@ -140,10 +140,9 @@ def _check_not_parents(own: Path, member: Membership) -> None:
 def _stored_positions(directory: Path) -> dict[Path, tuple[int, dict[str, Any]]]:
     """Return Trainer's step and the position in the run of each checkpoint in a directory."""
     found = {}
-    for path in directory.glob(f"checkpoint-*/{TRAINER_STATE}"):
-        with contextlib.suppress(OSError, ValueError):  # an incomplete checkpoint, or another node has moved it
-            state = json.loads(path.read_bytes())
-            found[path.parent] = state.get("global_step", 0), position_in(state)
+    for checkpoint in directory.glob("checkpoint-*"):
+        if state := read_state(checkpoint):
+            found[checkpoint] = state.get("global_step", 0), position_in(state)
     return found
 
 

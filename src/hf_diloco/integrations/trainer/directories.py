@@ -61,6 +61,14 @@ def is_assigned(directory: Path) -> bool:
     return directory in _assigned
 
 
+def read_state(checkpoint: Path) -> dict[str, Any]:
+    """Return Trainer's state in a checkpoint. It is empty if that is incomplete, or another node has moved it."""
+    try:
+        return dict(json.loads((checkpoint / TRAINER_STATE).read_bytes()))
+    except (OSError, ValueError):
+        return {}
+
+
 def newest_checkpoint(directory: Path, *, written_after_ns: int = -1) -> str | None:
     """Return the complete Trainer checkpoint with the highest step, or None."""
     found = []

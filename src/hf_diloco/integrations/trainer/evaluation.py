@@ -11,7 +11,6 @@ patience.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import weakref
 from collections.abc import Callable, Mapping
@@ -27,7 +26,7 @@ from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.scores import current_score, current_weights, finite
 from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint, keeps_best, with_metric
 from hf_diloco.integrations.trainer.checkpoints import keep_best
-from hf_diloco.integrations.trainer.directories import TRAINER_STATE
+from hf_diloco.integrations.trainer.directories import read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.messages import EvaluationBegins, Score, ScriptEvaluated
@@ -92,10 +91,8 @@ class Evaluations:
         state = self._trainer.state
         metric = state.best_metric
         if state.best_model_checkpoint and not _is_best_saved(state):
-            try:  # a checkpoint becomes the best one when it is saved, so it records its own metric
-                metric = json.loads(Path(state.best_model_checkpoint, TRAINER_STATE).read_bytes())["best_metric"]
-            except (OSError, ValueError):
-                return None
+            # A checkpoint becomes the best one when it is saved, so it records its own metric.
+            metric = read_state(Path(state.best_model_checkpoint)).get("best_metric")
         return _score(self._trainer.args, metric) if metric is not None and self._is_best_global else None
 
     def log_save_evaluate(self, member: Membership, original: Callable[[], Any]) -> None:

@@ -16,12 +16,14 @@ import atexit
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from transformers import Trainer
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.results import WEIGHT_KEYS, WEIGHTS, Result, publish
 from hf_diloco.integrations.shared.saves import SaveGuard
@@ -43,7 +45,7 @@ class Outputs:
         self._hub = HubUpload(trainer)
         Override(trainer, "save_model", self._save_model)
         Override(trainer, "push_to_hub", self._hub.push_to_hub)
-        Override(trainer, "create_model_card", self._create_model_card)
+        Override(trainer, "create_model_card", partial(self._then_publish, self._hub.create_model_card))
         for name in ("save_state", "save_metrics"):
             Override(trainer, name, self._then_publish)
 
@@ -76,25 +78,21 @@ class Outputs:
             on_saved=self.copy_results,
         )
 
-    def end(
-        self, *, is_global: bool, uploads: bool, step: int = 0, best_score: float | None = None, num_steps: int = 0
-    ) -> None:
+    def end(self, member: Membership, *, best_score: float | None, num_steps: int) -> None:
         """Enable publishing to ``output_dir`` and uploading to the Hub once training has ended.
 
         Args:
-            is_global: Whether this learner received the final global parameters.
-            uploads: Whether the syncer chose this learner to upload the model.
-            step: The global step at which this learner stopped.
+            member: The learner, which has finished or left.
             best_score: The score of the model, if it is the best global model that this learner evaluated.
             num_steps: The number of steps that this process has trained.
         """
         assert self._guard is not None
         self._has_result = True
-        self._result = self._result._replace(
-            is_global=is_global or best_score is not None, step=step, score=best_score, num_steps=num_steps
-        )
+        is_global = member.holds_global or best_score is not None
+        step = member.learner.global_step
+        self._result = self._result._replace(is_global=is_global, step=step, score=best_score, num_steps=num_steps)
         self._guard.training_stopped()
-        self._hub.end(self._result, has_finished=is_global, is_chosen=uploads)
+        self._hub.end(self._result, has_finished=member.holds_global, is_chosen=member.learner.uploads)
         atexit.register(self.copy_results)
 
     def copy_results(self) -> None:
@@ -134,9 +132,6 @@ class Outputs:
         if output_dir is None:
             self._hub.after_save()
         return returned
-
-    def _create_model_card(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return self._then_publish(self._hub.create_model_card, original, *args, **kwargs)
 
     def _then_publish(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         returned = original(*args, **kwargs)
