@@ -55,6 +55,16 @@ def test_summary_says_how_far_the_kept_weights_are_from_the_evaluated_ones():
     assert "/out/1.0 on a" in location
 
 
+def test_advised_export_replaces_no_earlier_one(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    kept = KeptModel(checkpoint_step=90, is_exact=True, steps_ahead=0)
+    status = Status(script_results=results_of(score_of(1.0)), kept_models={"first": kept})
+    for target in ("run-step-90", "run-step-90-2", "run-step-90-3"):
+        _, advice = best_model_lines(status, Path("run"))
+        assert advice.endswith(f"hf-diloco export run {target} --checkpoint 90")
+        Path(target).mkdir()
+
+
 def test_evaluations_for_the_syncer_are_compared_within_their_stage():
     losses = [(1.0, "easy"), (3.0, "hard"), (4.0, "hard")]
     assert lowest_loss([Evaluation(0, loss, loss, stage=stage) for loss, stage in losses]).loss == 3.0

@@ -76,10 +76,11 @@ def export_advice(kept: KeptModel, run_dir: Path) -> str:
     """Say how close the syncer's checkpoint is to an evaluated model, and give the command that exports it."""
     step = kept.checkpoint_step
     named = run_dir.resolve() if run_dir.name in ("", "..") else run_dir
-    target = Path(f"{named}-step-{step}")
-    command = ["hf-diloco", "export", str(run_dir), str(target), "--checkpoint", str(step)]
-    if os.path.exists(target):  # An earlier summary has given the same advice.
-        command.append("--force")
+    target, number = f"{named}-step-{step}", 1
+    while os.path.lexists(target):  # It may hold the export of another run, or of steps that were rolled back.
+        number += 1
+        target = f"{named}-step-{step}-{number}"
+    command = ["hf-diloco", "export", str(run_dir), target, "--checkpoint", str(step)]
     return f"The syncer has kept {describe_kept(kept)}. To export them on its host: {shlex.join(command)}"
 
 
