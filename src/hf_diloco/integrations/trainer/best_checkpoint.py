@@ -7,7 +7,6 @@ best one. Trainer would then select a new best model, and ``save_total_limit`` w
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 import shutil
@@ -21,10 +20,11 @@ from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import SaveStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
 from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, position_in, saved_position
-from hf_diloco.integrations.trainer.directories import KEPT_BEST, TRAINER_STATE, is_assigned
+from hf_diloco.integrations.trainer.directories import KEPT_BEST, is_assigned, read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
@@ -98,9 +98,10 @@ class BestCheckpoint:
         best = member.learner.reports.best_model if isinstance(member.learner, Leader) else None
         if best is None or (self.score is not None and _cost(self.score) <= best.cost):
             return None
-        # Another learner on the same storage saves its model to `output_dir` by itself.
-        is_own = Path(best.checkpoint).is_relative_to(os.path.abspath(self._trainer.args.output_dir))
-        return None if os.path.exists(best.checkpoint) and not is_own else best
+        # Another learner with the same `output_dir` saves its model there by itself.
+        own, path = Path(self._trainer.args.output_dir).resolve(), Path(os.path.realpath(best.checkpoint))
+        is_of_sibling = path.is_relative_to(own.parent) and not path.is_relative_to(own)
+        return None if is_of_sibling and os.path.exists(best.checkpoint) else best
 
     def _is_lost(self) -> bool:
         if self.score is None or self._inherited is None:
@@ -152,11 +153,9 @@ class BestCheckpoint:
         if improved is not None:
             saved_position(state).update({_SCORE: improved._asdict(), _SHARDING: self._sharding})
         elif self._inherited and self._inherited.match(f"{KEPT_BEST}/checkpoint-{best_step}"):
-            state.best_global_step = None  # Trainer would derive the old path from the step
-        try:
+            best_step = None  # Trainer would derive the old path from the step
+        with temporarily(state, "best_global_step", best_step):
             yield
-        finally:
-            state.best_global_step = best_step
         if improved is not None:
             self._replace(improved)
 
@@ -224,10 +223,7 @@ def _checkpoints_in(directory: Path) -> list[Path]:
 
 def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict[str, Any]]:
     """Return the evaluation and the position of a complete checkpoint, if it was the best one when it was saved."""
-    try:
-        state = json.loads((checkpoint / TRAINER_STATE).read_bytes())
-    except (OSError, ValueError):
-        return None, {}
+    state = read_state(checkpoint)
     if checkpoint.name != f"checkpoint-{state.get('best_global_step')}" or finite(state.get("best_metric")) is None:
         return None, {}
     position = position_in(state)
