@@ -1,5 +1,6 @@
 """Smoke tests for benchmarks that are too slow for CI. Run them with `make test-extra SUITE=benchmarks`."""
 
+import json
 import math
 import re
 import shutil
@@ -59,6 +60,14 @@ def test_larger_model_benchmark_trains_a_fleet(tmp_path):
     loss, _, gigabytes = figures(output, "^spot: loss #, # s, # GB")
     assert loss < math.log(4096) - 0.5
     assert gigabytes >= 2  # Four learners each transfer the model at least twice, in at least two bits.
+
+
+def test_copying_benchmark_splits_the_loss(tmp_path):
+    run_benchmark("copying.py home --steps 12 --results split.jsonl --models models", tmp_path)
+    record = json.loads((tmp_path / "split.jsonl").read_text().splitlines()[-1])
+    share = record["share_copied"]
+    assert 0 < share < 1
+    assert share * record["copied"] + (1 - share) * record["others"] == pytest.approx(record["loss"], abs=1e-3)
 
 
 def test_replacements_benchmark_meets_its_target(tmp_path):

@@ -1,4 +1,4 @@
-"""Pre-trains a model on which no default was tuned, on one machine and on two fleets of four in virtual time.
+"""Pre-trains a larger model on one machine and on two fleets of four in virtual time.
 
 Transformers' Llama has 5.1 M parameters, a width of 256 and a context of 128. It trains once on 5.1 M BPE tokens of an
 English dictionary, and stands for 1 B parameters in the times of transfers, copies and merges, and in the traffic. One
@@ -10,30 +10,34 @@ defaults.
     python benchmarks/quality/larger_model.py --again home   # replaces a stored run
 
 A run takes about an hour of one core, and is stored when it ends. Several commands can train different runs at once.
-Needs gcc and dict-gcide.
+The evaluated models are kept in build/quality/models, for copying.py. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from failures import Failures
 from family_models import LARGER_LLAMA
 from hill_climb import hill_climb
 from quality_results import SEARCH_SEED, markdown, update_page
 from quality_runs import use_one_thread
-from quality_tasks import Learner
+from quality_tasks import CACHE, Learner
 from speedup_results import name_of
-from speedup_runs import Job, Outcome, Recipe, finish_run, global_loss, start_run, train_alone
+from speedup_runs import Job, Outcome, Recipe, finish_run, global_model, start_run, train_alone
 
 import hf_diloco
 
 RESULTS = Path(__file__).with_name("larger_model_results.jsonl")
+MODELS = CACHE / "models"
 SEED = 101
 NUM_STEPS, STEP_SECONDS = 1650, 12
 EVALUATE_EVERY_STEPS = NUM_STEPS // 10
@@ -62,10 +66,22 @@ class Record(NamedTuple):
         return float(np.interp(loss, losses[::-1], seconds[::-1]))
 
 
+def models_of(run: Recipe | Job, seed: int) -> Path:
+    """Return the directory that holds the evaluated models of a run, which are named after their steps."""
+    return MODELS / hashlib.sha256(f"{name_of(run)} {seed}".encode()).hexdigest()[:12]
+
+
+def _keep(learner: Learner, directory: Path, step: int) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    torch.save(learner.model.state_dict(), directory / f"{step}.pt")
+
+
 def _train_alone(recipe: Recipe, seed: int) -> Record:
     curve = []
 
     def evaluate(step: int, learner: Learner) -> None:
+        if step % EVALUATE_EVERY_STEPS == 0 or step == recipe.num_steps:
+            _keep(learner, models_of(recipe, seed), step)
         if step % EVALUATE_EVERY_STEPS == 0 and step < recipe.num_steps:
             curve.append((step * STEP_SECONDS, learner.held_out_loss()))
             print(*curve[-1], flush=True)
@@ -76,13 +92,16 @@ def _train_alone(recipe: Recipe, seed: int) -> Record:
 
 def _train_together(job: Job, seed: int) -> Record:
     run, curve = start_run(job, seed), []
+    shutil.rmtree(models_of(job, seed), ignore_errors=True)  # An earlier run was evaluated at other steps.
     period_seconds = EVALUATE_EVERY_STEPS * STEP_SECONDS / job.num_machines
     while True:
         seconds = (len(curve) + 1) * period_seconds
         run.run(until=seconds)
+        judge = global_model(run, job.recipe)
+        _keep(judge, models_of(job, seed), run.outer_step)
         if run.saved_at is not None:
             return Record(name_of(job), seed, hf_diloco.__version__, finish_run(run, job), curve)
-        curve.append((seconds, global_loss(run, job.recipe)))
+        curve.append((seconds, judge.held_out_loss()))
         print(*curve[-1], flush=True)
 
 

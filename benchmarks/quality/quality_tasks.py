@@ -26,7 +26,7 @@ from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.learner.momentum import MomentumScaling
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import Schedule, StepSpec
 
 SEQUENCE_LENGTH = 32
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
@@ -287,6 +287,7 @@ class Learner:
     """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_run.Model`."""
 
     schedule = Schedule()  # a run replaces it before each step
+    step_spec = StepSpec(is_scalable=True)
     max_gradient_norm = 1.0
 
     def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, lr: float, muon: bool = False) -> None:

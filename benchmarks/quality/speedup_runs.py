@@ -71,7 +71,7 @@ class Job:
     wire_format: str = "auto"
     num_fragments: int | str = "auto"
     preset: str | None = None
-    revision: int | None = None  # With 1, the run has the formats and the arithmetic of release 0.10.
+    revision: int | None = None  # With 1, the run has the arithmetic of release 0.10, and with 2 that of 0.11.
 
     @property
     def config(self) -> SyncerConfig:

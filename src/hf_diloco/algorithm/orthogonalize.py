@@ -13,6 +13,7 @@ keeps the dominant directions longer.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -20,7 +21,7 @@ from contextlib import contextmanager, suppress
 import torch
 from torch import Tensor
 
-from hf_diloco.core.fragments import Fragment
+from hf_diloco.core.fragments import Fragment, FragmentSlice
 
 BLOCK_ROWS = 32
 _BATCH_VALUES = 1 << 18  # processed at a time, or one block if that is larger; bounds the scratch memory
@@ -93,8 +94,7 @@ def batches(
         is_skipped = part.is_embedding if skipped is None else part.name in skipped
         if is_skipped:
             continue
-        for matrix in _matrices(step[part.offset : part.offset + part.num_parameters].view(part.shape)):
-            wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
+        for wide in wide_matrices(step, part):
             num_blocks, num_left = divmod(wide.shape[0], BLOCK_ROWS)
             if num_blocks:
                 blocks = wide[: num_blocks * BLOCK_ROWS].view(num_blocks, BLOCK_ROWS, -1)
@@ -117,12 +117,20 @@ def single_thread() -> Iterator[None]:
         torch.set_num_threads(num_threads)
 
 
-def _matrices(tensor: Tensor) -> tuple[Tensor, ...]:
-    if tensor.dim() < 2:
+def matrix_shape(shape: Sequence[int]) -> tuple[int, int]:
+    """Return the shape of the matrix that a tensor holds, or of each one in a stack. A vector counts as a column."""
+    if len(shape) == 3 and min(shape[1:]) >= _MIN_STACKED_SIDE:
+        return shape[1], shape[2]
+    return math.prod(shape[:1]), math.prod(shape[1:])
+
+
+def wide_matrices(step: Tensor, part: FragmentSlice) -> tuple[Tensor, ...]:
+    """Return views of the matrices in a slice of a flat fragment, transposed if they have more rows than columns."""
+    if len(part.shape) < 2:
         return ()
-    if tensor.dim() == 3 and min(tensor.shape[1:]) >= _MIN_STACKED_SIDE:
-        return tensor.unbind()
-    return (tensor.flatten(1),)
+    num_rows, num_columns = matrix_shape(part.shape)
+    stack = step[part.offset : part.offset + part.num_parameters].view(-1, num_rows, num_columns)
+    return (stack.mT if num_rows > num_columns else stack).unbind()
 
 
 def equalize_(group: Sequence[Tensor], wire_format: str, min_gain: float = 0.0) -> None:

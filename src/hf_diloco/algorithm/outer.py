@@ -14,7 +14,8 @@ working learners M, and is zero for a single learner:
 
 `outer_boost` multiplies lr by 1 + boost (1 - 1 / √M), and each step is also multiplied by a `scale` from weighting.py.
 With M > 1, the default merge rule lowers the boost for large updates and the momentum for frequent merges (see
-step_rule.py). It also orthogonalizes Δ first (see orthogonalize.py), but shortens none of its directions.
+step_rule.py). It also orthogonalizes Δ first (see orthogonalize.py), but shortens none of its directions. If the
+learners have trained at a lower rate because their updates are large, it takes the step of damping.py instead.
 
 The rules of earlier releases leave embeddings out. `orthogonal` also shortens the dominant directions, `balanced`
 adapts to each update (see balance.py), and `auto` is `orthogonal` with a factor of 1 + boost for a classifier.
@@ -32,9 +33,11 @@ from torch import Tensor
 
 from hf_diloco.algorithm.balance import Balance, measure_balance, relative_rank
 from hf_diloco.algorithm.codec import slabs
+from hf_diloco.algorithm.damping import Damping, add_momentum_
 from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.algorithm.orthogonalize import is_classifier, is_orthogonalized, orthogonalize_
 from hf_diloco.algorithm.step_rule import StepRule
+from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.encodings import noise_encoding_of
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer
@@ -53,6 +56,7 @@ class OuterStep(NamedTuple):
     orthogonalizes: bool
     min_gain: float = 0.0  # of the orthogonalization
     skipped: frozenset[str] | None = None  # by the orthogonalization
+    damping: Damping | None = None  # Δ already includes the momentum, and is still to be whitened
 
 
 class OuterOptimizer:
@@ -82,9 +86,12 @@ class OuterOptimizer:
         self._nesterov = nesterov
         self._buffers: dict[str, Tensor] = {}  # b above
         self._orthogonalize: Callable[..., None] | None = None
+        self._whiten: Callable[..., None] | None = None
         self.upload_format = "fp32"  # of the next step's updates; their rounding noise is not amplified
         self.num_inner_steps = math.inf  # between the previous step and the next
         self.outer_step = math.inf  # of the version that the next step creates
+        self.damping: Damping | None = None  # of the next step
+        self.update_size: float | None = None  # of the latest step; see step_rule.py
         self._boost = 0.0
         self._boosts_fully = False
         self._skipped: frozenset[str] | None = None
@@ -107,6 +114,7 @@ class OuterOptimizer:
             optimizer._orthogonalize = partial(orthogonalize_, fragment=fragment)
         if config.merge == "rms":
             optimizer._skipped = layout.adapters
+            optimizer._whiten = partial(whiten_, fragment=fragment)
             optimizer._step_rule = StepRule(fragment, layout, config.outer_boost, delays_momentum=config.revision > 1)
         elif config.merge == "balanced":
             optimizer._balanced_rank = relative_rank(layout.shapes.values())
@@ -132,6 +140,8 @@ class OuterOptimizer:
         for name in self._values:
             step = self.begin_step(name, num_learners, scale, pseudogradients[name])
             pseudogradient = pseudogradients[name]
+            if self._whiten and step.damping:
+                self._whiten(pseudogradient, damping=step.damping)
             if self._orthogonalize and step.orthogonalizes:
                 self._orthogonalize(
                     pseudogradient, wire_format=self.upload_format, min_gain=step.min_gain, skipped=step.skipped
@@ -154,9 +164,14 @@ class OuterOptimizer:
     def begin_step(self, name: str, num_learners: int, scale: float = 1.0, delta: Tensor | None = None) -> OuterStep:
         """Prepare the momentum buffer for ``name``, and return the state and coefficients for its next step.
 
-        The merge rule may adapt them to the merged pseudogradient ``delta``.
+        The merge rule may adapt them to the merged pseudogradient ``delta``. A damped step overwrites it.
         """
         value = self._values[name]
+        self.update_size = None
+        if self._step_rule is not None and delta is not None and num_learners > 1:
+            self.update_size = self._step_rule.size(delta, value)
+            if self.damping is not None:
+                return self._begin_damped_step(name, delta, self.damping, scale)
         balance = self._balance(name, delta, num_learners) if num_learners > 1 and delta is not None else Balance()
         momentum = 1 - num_learners**-0.5 if self._momentum is None else self._momentum
         boost_share = float(num_learners > 1) if self._boosts_fully else 1 - num_learners**-0.5
@@ -176,6 +191,21 @@ class OuterOptimizer:
             orthogonalizes=self._orthogonalize is not None and num_learners > 1,
             min_gain=balance.kept_length / boost,
             skipped=self._skipped,
+        )
+
+    def _begin_damped_step(self, name: str, delta: Tensor, damping: Damping, scale: float) -> OuterStep:
+        if name not in self._buffers:
+            self._buffers[name] = _new_like(delta).zero_()
+        add_momentum_(delta, self._buffers[name], damping.rate_factor, self.num_inner_steps)
+        return OuterStep(
+            value=self._values[name],
+            buffer=None,
+            is_first=False,
+            lr=self._lr * scale,
+            momentum=0.0,
+            keeps_length=False,
+            orthogonalizes=False,
+            damping=damping,
         )
 
     def _balance(self, name: str, delta: Tensor, num_learners: int) -> Balance:

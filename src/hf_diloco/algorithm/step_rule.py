@@ -6,6 +6,7 @@
 At a low learning rate, progress is limited by the length of the steps. Adam on the combined batch would gain more from
 its lower noise than the merge does, and the boost supplies the difference. At a high rate, the learners' own steps
 already overshoot, and a boost would only add noise. Weak directions get the whole boost, and dominant ones √B.
+Updates that are too large for any boost are damped instead (see damping.py).
 
 Momentum averages out the noise of successive merges, but it also delays them. The inner optimizer already averages
 over 10 to 20 steps, so merges that are closer together get less of it. The direction of the updates turns quickly
@@ -29,9 +30,9 @@ from torch import Tensor
 from hf_diloco.algorithm.balance import Balance
 from hf_diloco.core.fragments import Fragment, FragmentLayout, Shape
 
-_UNBOOSTED_SIZE = 0.02
+UNBOOSTED_SIZE = 0.02
 _BOOST_EXPONENT = 0.22  # fitted to DPO of an adapter at a low rate, whose margin is very sensitive to it
-_FULL_MOMENTUM_STEPS = 24
+FULL_MOMENTUM_STEPS = 24
 _NUM_EARLY_INTERVALS = 6
 _NUM_SAMPLES = 8192  # estimates a norm without a pass over the fragment
 
@@ -59,16 +60,20 @@ class StepRule:
         self, delta: Tensor, value: Tensor, num_learners: int, num_steps: float, outer_step: float = math.inf
     ) -> Balance:
         """Return the coefficients for the merged update of at least two learners, given the fragment's global value."""
-        size = math.sqrt(self._relative_rank * self._squares(delta) / self._squares(value))
+        size = self.size(delta, value)
         max_excess = 1 - num_learners**-0.5
-        excess = float(np.clip(math.sqrt(_UNBOOSTED_SIZE / size), 1, num_learners**_BOOST_EXPONENT)) - 1
+        excess = float(np.clip(math.sqrt(UNBOOSTED_SIZE / size), 1, num_learners**_BOOST_EXPONENT)) - 1
         excess = min(excess, max_excess)
         is_early = outer_step < self._num_early_intervals * num_steps
         return Balance(
             boost_factor=excess / max_excess,
-            momentum_factor=min(num_steps / _FULL_MOMENTUM_STEPS, 1.0) if self._has_momentum and not is_early else 0.0,
+            momentum_factor=min(num_steps / FULL_MOMENTUM_STEPS, 1.0) if self._has_momentum and not is_early else 0.0,
             kept_length=math.sqrt(1 + self._outer_boost * excess),
         )
+
+    def size(self, delta: Tensor, value: Tensor) -> float:
+        """Return the size of a merged update, relative to the fragment's global value."""
+        return math.sqrt(self._relative_rank * self._squares(delta) / self._squares(value))
 
     def _squares(self, flat: Tensor) -> float:
         """Return a sum of squares that is never zero."""

@@ -66,7 +66,7 @@ AUTO = "auto"  # as the value of a setting, selects its default
 NOT_GIVEN = "not_given"  # the key under which stored settings list those that the user did not set
 LEGACY = "legacy"  # the key under which they list those with `_Source.LEGACY`
 REVISION = "revision"  # the key under which they store `SyncerConfig.revision`
-_NEWEST_REVISION = 2
+_NEWEST_REVISION = 3
 # The run adapts these settings while they are left at their defaults.
 ADAPTIVE = (
     "num_fragments", "sync_every", "expected_learners", "wire_format", "finish_wait_seconds",
@@ -387,7 +387,7 @@ class SyncerConfig:
 
     @property
     def revision(self) -> int:
-        """The version of the arithmetic, which a run keeps for life. It is 1 if a release up to 0.10 started it."""
+        """The version of the arithmetic, which a run keeps for life. Release 0.11 added 2, and 0.12 added 3."""
         return int(_choices(self)[REVISION].value)
 
     @property

@@ -24,6 +24,7 @@ from hf_diloco.algorithm.codec import BLOCK_VALUES, Encoded, Slabs
 from hf_diloco.algorithm.merge import MergeAccumulator, Operation, PerRow, count_rows, fits_fp32
 from hf_diloco.algorithm.orthogonalize import BLOCK_ROWS
 from hf_diloco.algorithm.outer import OuterOptimizer, length_ratio
+from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import MessageError
@@ -197,6 +198,8 @@ class FusedArithmetic(Arithmetic):
         size = fragment.num_parameters
         delta = _Operand(merged, size)
         step = outer.begin_step("value", num_learners, scale, merged)
+        if step.damping:
+            whiten_(merged, fragment, step.damping, self._pool.map)
         if step.orthogonalizes:
             self.orthogonalize_(merged, fragment, outer.upload_format, step.min_gain, step.skipped)
         buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)

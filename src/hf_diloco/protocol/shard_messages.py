@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Version
@@ -176,6 +177,7 @@ class Merge(_Message, frozen=True):
     formats: ms.Formats | None = None
     copies: ms.KeptCopies | None = None  # This is `None` if no learner may lag in this run.
     rebase: ms.Rebase | None = None
+    damping: Damping | None = None
 
 
 class Merged(_Message, frozen=True):
@@ -192,6 +194,7 @@ class Merged(_Message, frozen=True):
     disk_seconds: float = 0.0  # spent on the journal and on waiting for a checkpoint
     arithmetic: str = "tensor"
     rebase: ms.Rebase | None = None  # This lacks the versions that the shard has lost.
+    update_size: float | None = None
 
 
 class Commit(_Message, frozen=True):

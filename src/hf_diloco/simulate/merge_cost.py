@@ -43,6 +43,8 @@ _REFERENCE = {
     "int2": MergeCost(0.7, 3.8, 3.3),
 }
 _REFERENCE_ORTHOGONALIZATION = 2.5
+# From benchmarks/syncer/whitening_time.py. The second number applies to each row of a block.
+_REFERENCE_WHITENING, _REFERENCE_WHITENING_PER_ROW = 12.0, 0.054
 _SERIAL_FRACTION = 0.15  # in Amdahl's law, fitted to two threads
 
 
@@ -56,6 +58,11 @@ class SyncerCpu:
     def cores(self) -> int:
         """The number of CPU cores, which defaults to the number available on this machine."""
         return self.num_cores or kernels.num_cores()
+
+    def whitening_cost(self, block_rows: float) -> float:
+        """Return the estimated seconds per parameter that damping adds to a merge."""
+        nanoseconds = _REFERENCE_WHITENING + _REFERENCE_WHITENING_PER_ROW * block_rows
+        return nanoseconds * _parallel_time(min(self.cores, kernels.MAX_SYNCER_THREADS)) / 1e9
 
     def cost(self, wire_format: str, *, orthogonalizes: bool) -> MergeCost:
         """Return the estimated cost of a merge on this CPU, assuming the default number of threads."""

@@ -12,6 +12,7 @@ from msgspec import UNSET, Struct
 
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings
 from hf_diloco.errors import DiLoCoError
@@ -66,6 +67,7 @@ class Merge(_Record, frozen=True):
     shares: Shares | None = None
     formats: Formats | None = None
     rebase: Rebase | None = None
+    damping: Damping | None = None
 
     def __str__(self) -> str:
         return f"the merge of fragment {self.fragment_index} at step {self.version.outer_step} (line {self.line})"
@@ -302,7 +304,9 @@ class Recording:
     def _on_round(self, number: int, event: events.Round) -> None:
         index = event.fragment_index
         round_id = event.round
-        merge = Merge(number, index, event.version, event.digest, [], event.shares, event.formats, event.rebase)
+        merge = Merge(
+            number, index, event.version, event.digest, [], event.shares, event.formats, event.rebase, event.damping
+        )
         arithmetic = event.arithmetic or Arithmetic.name
         for one in event.participants:
             process = self._by_incarnation.get(one.incarnation)

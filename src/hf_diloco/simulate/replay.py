@@ -330,7 +330,7 @@ class Replay:
             updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))
         self._executor.merge(
-            merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats, merge.rebase
+            merge.cuts[0].round, index, merge.version, updates, merge.shares, merge.formats, merge.rebase, merge.damping
         )
         if self.state.digests[index] != merge.digest and not self._recording.is_simulated:
             raise DiLoCoError(f"The replay diverged at {merge}: the parameters differ. {_cause(deviations)}")

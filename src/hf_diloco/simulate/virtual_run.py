@@ -21,19 +21,23 @@ import hf_diloco
 from hf_diloco import timebase
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
+from hf_diloco.algorithm.damping import typical_width
 from hf_diloco.algorithm.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
+from hf_diloco.protocol.syncer.damper import real_width
 from hf_diloco.protocol.syncer.link_policy import LinkPlan
+from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.simulate.real_size import Costs, RealSize
 from hf_diloco.simulate.virtual_learner import Model as Model
 from hf_diloco.simulate.virtual_learner import VirtualLearner as VirtualLearner
 from hf_diloco.simulate.virtual_network import Agenda, Worker
 from hf_diloco.simulate.virtual_network import Speed as Speed
 from hf_diloco.simulate.virtual_syncer import VirtualSyncer
+from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.learners.admission import Admission
 
@@ -91,11 +95,12 @@ class VirtualRun(Agenda):
             self._hello = replace(self._hello, stands_for=int(stands_for.num_parameters))
             orthogonalizes = len(models) > 1 and is_orthogonalized(config.merge, models[0].shapes, config.outer_boost)
             self._costs = stands_for.costs(self._hello.size_factor, config.wire_format, orthogonalizes=orthogonalizes)
+        self._width_factor = real_width(self._hello) / max(typical_width(models[0].shapes.values()), 1)
         self.run_spec = RunSpec.from_first(config, 0, self._hello)
         with self._simulating():
             self.syncer = VirtualSyncer(self.run_spec, cast(SyncerLinks, self), self._record)
             if stands_for is not None:
-                self.syncer.delay_merge = self._delay_merge
+                self.syncer.delay_merge = partial(self._delay_merge, SyncerCpu(stands_for.num_syncer_cores))
             for learner_id, (model, speed) in enumerate(zip(models, speeds, strict=True)):
                 if start_seconds:
                     self.at(start_seconds[learner_id], partial(self._start, learner_id, model, speed))
@@ -234,12 +239,17 @@ class VirtualRun(Agenda):
     def _size_of(self, fragment_index: int) -> int:
         return self.run_spec.layout.fragments[fragment_index].num_parameters
 
-    def _delay_merge(self, fragment_index: int, publish: Callable[[], None]) -> None:
+    def _delay_merge(self, cpu: SyncerCpu, merge: events.Round, publish: Callable[[], None]) -> None:
         def finish() -> None:
             publish()
             self._after_event()
 
-        self._merger.submit(self._size_of(fragment_index) * self._costs.merge, finish)
+        size, cost = self._size_of(merge.fragment_index), self._costs.merge
+        if merge.damping is not None and merge.update_size is not None:
+            cost += self._hello.size_factor * cpu.whitening_cost(merge.damping.block_rows * self._width_factor)
+        merge.merge_seconds = size * cost
+        merge.update_seconds = size * self._costs.update * len(merge.participants)
+        self._merger.submit(merge.merge_seconds, finish)
 
     def _after_event(self) -> None:
         self.syncer.finish_first_checkpoint(self.now)

@@ -78,8 +78,8 @@ class _RecordingDetector(FaultDetector):
 class VirtualSyncer(RunCoordinator):
     """A coordinator without shards or a mirror. It writes its first and last checkpoints to a temporary directory."""
 
-    # This hook simulates the duration of a merge. It gets the fragment's index and a callback that completes the merge.
-    delay_merge: Callable[[int, Callable[[], None]], None] | None = None
+    # This hook simulates the duration of a merge. It sets `merge_seconds`, and completes the merge by the callback.
+    delay_merge: Callable[[events.Round, Callable[[], None]], None] | None = None
 
     def __init__(self, run_spec: RunSpec, links: SyncerLinks, record: Callable[..., object]) -> None:
         config = run_spec.config = replace(run_spec.config, syncer_shards=1, mirror=None)
@@ -105,7 +105,7 @@ class VirtualSyncer(RunCoordinator):
             super()._on_committed(merges)
             return
         for merge in merges:
-            self.delay_merge(merge.fragment_index, partial(self._publish_merge, merge))
+            self.delay_merge(merge, partial(self._publish_merge, merge))
 
     def _publish_merge(self, merge: events.Round) -> None:
         super()._on_committed([merge])

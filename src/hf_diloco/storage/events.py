@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.errors import DiLoCoError
@@ -135,6 +136,8 @@ class Round(Event, kw_only=True, tag="round"):
     shares: ms.Shares | None = None  # None for the paper's rule, which all merges followed before release 0.5.0
     formats: ms.Formats | None = None  # None if both are the run's setting
     rebase: ms.Rebase | None = None
+    damping: Damping | None = None
+    update_size: float | None = None  # relative to the fragment; see algorithm/step_rule.py
 
 
 class Applied(Event, kw_only=True, tag="applied"):

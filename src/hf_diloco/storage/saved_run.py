@@ -110,6 +110,7 @@ class Facts:
     loss_datasets: dict[int, str] = field(default_factory=dict)  # The recent losses were measured on these.
     rate_limit: float = NO_RATE_LIMIT
     script_results: ScriptResults = field(default_factory=ScriptResults)
+    rate_factor: float = 1.0  # see algorithm/damping.py
 
 
 def save_run(
@@ -311,6 +312,7 @@ class SavedRun:
             started=facts.started,
             final=facts.final,
             rate_limit=facts.rate_limit,
+            rate_factor=facts.rate_factor,
             num_restarts=facts.num_restarts,
             is_running=facts.is_running,
             ancestry=facts.ancestry,
@@ -436,6 +438,7 @@ class History:
     recipe: RecipeBatch | None = None  # This replaces the checkpoint's.
     rate_limit: float = NO_RATE_LIMIT
     script_results: ScriptResults = field(default_factory=ScriptResults)
+    rate_factor: float = 1.0  # see Facts
 
     def read(self, lines: Iterable[events.Event | events.Line]) -> History:
         for event in events.as_events(lines):
@@ -460,6 +463,7 @@ class History:
                     self.gone_learners.add(event.learner_id)
                 case events.Round():
                     self.merges.append(event)
+                    self.rate_factor = event.damping.rate_factor if event.damping else 1.0
                     self.started = True
                 case events.State():
                     self.states.append(event)

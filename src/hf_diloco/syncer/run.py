@@ -22,6 +22,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
+from hf_diloco.protocol.syncer.damper import MergeMeasures
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
@@ -150,6 +151,7 @@ class RunCoordinator:
             now=time.monotonic(),
             remote_fragments=self.state.remote,
             num_epochs=run_spec.num_epochs,
+            rate_factor=resumption.history.rate_factor,
         )
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
@@ -554,7 +556,8 @@ class RunCoordinator:
                 self.health.record_merge(
                     merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited, self.data.mixture_of
                 )
-            self._actions.extend(self.rounds.merged(merge.round, time.monotonic()))
+            measures = MergeMeasures(merge.update_size, merge.merge_seconds, merge.update_seconds)
+            self._actions.extend(self.rounds.merged(merge.round, time.monotonic(), measures))
 
     def _perform(self, actions: Iterable[Action]) -> None:
         self._actions.extend(actions)
@@ -675,6 +678,7 @@ class RunCoordinator:
             lost_until=self._lost_until,
             missed_stop=self.shared_progress.missed_stop(),
             rate_limit=self.shared_progress.rate_limit.value,
+            rate_factor=self.rounds.damper.wanted_factor,
             has_stopped_early=self.has_stopped_early,
             recent_losses=self.health.spikes.recent_losses(newest),
             loss_datasets=self.health.spikes.loss_datasets,

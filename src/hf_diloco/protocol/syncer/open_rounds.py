@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.core.encodings import format_of
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import (
@@ -89,6 +90,7 @@ class MergeRound:
     formats: Formats | None = None  # None if both are `SyncerConfig.wire_format`
     copies: KeptCopies | None = None
     rebase: Rebase | None = None
+    damping: Damping | None = None
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from hf_diloco._deprecated import moved_attributes
@@ -25,6 +26,7 @@ from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.answers import Answers
 from hf_diloco.protocol.syncer.crashes import Crashes
+from hf_diloco.protocol.syncer.damper import Damper, MergeMeasures
 from hf_diloco.protocol.syncer.deliveries import Deliveries
 from hf_diloco.protocol.syncer.delivery_times import DeliveryTimes
 from hf_diloco.protocol.syncer.departures import Departures
@@ -75,6 +77,7 @@ class Rounds:
         now: Current time in seconds. When resuming, all learners are considered disconnected as of this time.
         remote_fragments: Fragments owned by other shards. They are unreachable until :meth:`set_reachable` is called.
         num_epochs: The length of a run by epochs. See possible_end.py.
+        rate_factor: The damping that a resumed run had reached. See damper.py.
     """
 
     def __init__(
@@ -86,6 +89,7 @@ class Rounds:
         now: float = 0.0,
         remote_fragments: Collection[int] = (),
         num_epochs: float | None = None,
+        rate_factor: float = 1.0,
     ) -> None:
         self._remote_fragments = remote_fragments
         self.config = config
@@ -109,6 +113,7 @@ class Rounds:
         self._repeated: set[int] = set()  # see `repeat_final_round`
         self._due = DueFragments(config)
         self._crashes = Crashes(config, self.members, self.outer_step)
+        self.damper = Damper(config, self.members, self.outer_step, rate_factor)
         self._departures = Departures(self.members, self.traffic)
         self.open_rounds = OpenRounds(
             config,
@@ -216,9 +221,10 @@ class Rounds:
             return 0
         return self.workload.last_step - self.outer_step
 
-    def merged(self, round_id: RoundId, now: float) -> list[Action]:
+    def merged(self, round_id: RoundId, now: float, measures: MergeMeasures | None = None) -> list[Action]:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
         if (round := self.open_rounds.take_merged(round_id)) is not None:
+            self.damper.end_merge(round.fragment_index, self.outer_step, measures or MergeMeasures())
             self._take_version(round, now)
             self._actions += self.deliveries.stop_if_delivered(now)
         return self._next_actions(now)
@@ -370,6 +376,7 @@ class Rounds:
         for fragment_index in range(len(self.current)):
             self._publisher.set_reachable(member, [fragment_index], fragment_index not in self._remote_fragments)
         self.supplier.introduce(learner_id, hello)
+        self.damper.introduce(hello)
         self._standings.record_hello(member, now)
         self._crashes.record_hello(member)
         member.apply_lag_steps = hello.apply_lag_steps
@@ -486,7 +493,11 @@ class Rounds:
         self.traffic.refresh(self.outer_step, self._due.wanted_interval)
 
     def _adjusted(self, action: Action) -> Action:
-        return self.rivals.adjusted(action, self._num_steps_left) if isinstance(action, MergeRound) else action
+        if not isinstance(action, MergeRound):
+            return action
+        interval, step_seconds = self._due.interval, self.traffic.step_seconds
+        damping = self.damper.begin_merge(action.fragment_index, self.outer_step, interval, step_seconds)
+        return replace(self.rivals.adjusted(action, self._num_steps_left), damping=damping)
 
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""

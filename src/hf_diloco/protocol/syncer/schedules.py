@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from hf_diloco.core.settings import SyncerConfig, num_clipped_together
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.damper import Damper
 from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Instruction
 from hf_diloco.protocol.syncer.members import Member, Members
 from hf_diloco.protocol.syncer.rate_limit import RateLimit
@@ -34,9 +35,12 @@ class Schedules:
     A learner extrapolates the progress, so a steady run needs few messages. The argument ``run`` holds the actual one.
     """
 
-    def __init__(self, config: SyncerConfig, members: Members, recipe: Recipe | None = None) -> None:
+    def __init__(
+        self, config: SyncerConfig, members: Members, recipe: Recipe | None = None, damper: Damper | None = None
+    ) -> None:
         self.rate_limit = RateLimit()
         self._recipe = recipe
+        self._damper = damper
         self._config = config
         self._members = members
         self._learners: dict[int, _Learner] = {}
@@ -150,7 +154,7 @@ class Schedules:
             recipe_steps=run.recipe_steps,
             surplus_steps=run.surplus_steps,
             rate_limit=self.rate_limit.value,
-            rate_factor=adaptation.rate_factor * config.lr_scale,
+            rate_factor=adaptation.rate_factor * config.lr_scale * (self._damper.rate_factor if self._damper else 1.0),
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),
             keeps_gradient_norm=float(config.merge == "rms" and num_learners > 1),

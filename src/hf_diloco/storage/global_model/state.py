@@ -16,6 +16,7 @@ from hf_diloco.algorithm import recipe
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.arrival import rebased
 from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import average_in_
 from hf_diloco.algorithm.grid import encode_exactly, round_to_grid_
 from hf_diloco.algorithm.merge import MergeAccumulator
@@ -133,6 +134,7 @@ class GlobalState:
         self.digests = [""] * len(sizes)
         self.versions = [Version(incarnation, 0)] * len(sizes)
         self.merged: list[dict[int, str]] = [{} for _ in sizes]  # each learner's last merged update
+        self.update_sizes: list[float | None] = [None] * len(sizes)  # of the last merges; see algorithm/step_rule.py
         self.gate = FragmentGate()
         self._previous: list[Tensor | None] = [None] * len(sizes)  # previous published value, for `overwrite`
         self.differences = [RecentDifferences(size) for size in sizes]
@@ -254,6 +256,7 @@ class GlobalState:
         shares: Shares | None = None,
         diverged: Tensor | None = None,
         formats: Formats | None = None,
+        damping: Damping | None = None,
     ) -> None:
         """Apply the outer step to a fragment and encode the resulting parameter difference for the learners.
 
@@ -265,6 +268,7 @@ class GlobalState:
             shares: How much the updates count. By default, they take a whole outer step.
             diverged: The mean pseudogradient of the diverged learners, if any. It may be overwritten.
             formats: The wire formats of the updates and of the difference. By default, both are the run's setting.
+            damping: The choices for updates that were trained at a lowered rate.
         """
         num_learners, scale, diverged_share = shares or Shares(len(updates))
         value, outer = self.values[fragment_index], self._outer[fragment_index]
@@ -283,10 +287,12 @@ class GlobalState:
         encoding = encoding_of(formats.download, self._config)
         outer.upload_format = noise_encoding_of(formats.upload, self._config)
         outer.outer_step = version.outer_step
+        outer.damping = damping
         outer.num_inner_steps = max(version.outer_step - self.versions[fragment_index].outer_step, 0)
         difference, new_digest = self.arithmetic.step_and_publish(
             fragment, outer, merged, num_learners, published, encoding, scale
         )
+        self.update_sizes[fragment_index] = outer.update_size
         self.differences[fragment_index].add(self.versions[fragment_index], difference, encoding)
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 

@@ -62,7 +62,7 @@ class SharedProgress:
         config = run_spec.config
         self.recipe = Recipe(config, rounds.members, run_spec.recipe) if run_spec.recipe else None
         self._batch = BatchChoice(run_spec, self.recipe, ledger, tape, self._warn) if self.recipe else None
-        self._schedules = Schedules(config, rounds.members, self.recipe)
+        self._schedules = Schedules(config, rounds.members, self.recipe, rounds.damper)
         self.rate_limit = self._schedules.rate_limit
         self._measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
         self.setting_warnings: deque[str] = deque(maxlen=_MAX_SETTING_WARNINGS)  # The summary repeats these.

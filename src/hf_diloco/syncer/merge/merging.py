@@ -11,6 +11,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from hf_diloco.algorithm.codec import Encoded, slabs
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import rebase_
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.core.memory import MERGE_CACHE_BYTES, new_buffer
@@ -86,6 +87,7 @@ class MergeExecutor:
         shares: ms.Shares | None = None,
         formats: ms.Formats | None = None,
         rebase: ms.Rebase | None = None,
+        damping: Damping | None = None,
     ) -> ms.Rebase | None:
         """Close a round and apply the outer step. ``updates`` maps learner IDs to update IDs.
 
@@ -96,7 +98,7 @@ class MergeExecutor:
         if rebase is not None and diverged is not None:
             rebase = self._rebase(fragment_index, diverged, rebase)
         self._keep_versions(fragment_index, rebase.kept if rebase else ())
-        self._state.merge(fragment_index, merged, version, updates, shares, diverged, formats)
+        self._state.merge(fragment_index, merged, version, updates, shares, diverged, formats, damping)
         self.discard(round_id)
         return rebase
 

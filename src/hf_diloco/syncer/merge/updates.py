@@ -87,6 +87,8 @@ def round_event(
         shares=action.shares,
         formats=action.formats,
         rebase=report.rebase,
+        damping=action.damping,
+        update_size=report.update_size,
     )
 
 
@@ -227,7 +229,15 @@ class Updates:
         self._collected.setdefault(action.round, _Collected(index))  # the final rounding has no updates
         updates = dict(action.participants)
         command = sm.Merge(
-            action.round, index, action.version, updates, action.shares, action.formats, action.copies, action.rebase
+            action.round,
+            index,
+            action.version,
+            updates,
+            action.shares,
+            action.formats,
+            action.copies,
+            action.rebase,
+            action.damping,
         )
         self._command(index, command)
         return self.poll()

@@ -163,7 +163,14 @@ class FragmentOwner:
         rebase = None
         if command.updates:
             rebase = self._executor.merge(
-                command.round, index, command.version, command.updates, command.shares, command.formats, command.rebase
+                command.round,
+                index,
+                command.version,
+                command.updates,
+                command.shares,
+                command.formats,
+                command.rebase,
+                command.damping,
             )
         else:
             self.state.round_final(index, command.version, self.state.starting_points.reference(index))
@@ -182,6 +189,7 @@ class FragmentOwner:
             disk_seconds=started_at - collected.requested_at + time.monotonic() - merged_at,
             arithmetic=self.state.arithmetic.name,
             rebase=rebase,
+            update_size=self.state.update_sizes[index] if command.updates else None,
         )
         self._syncing.append(_Syncing(report, merged_at, index, difference, written))
 

@@ -1,0 +1,143 @@
+"""Chooses the learners' rate factor from the size of their updates, and the blocks that the syncer has time to whiten.
+
+The equations are in algorithm/damping.py and algorithm/whitening.py.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from hf_diloco.algorithm.damping import Damping, may_damp, rate_factor_for, typical_width
+from hf_diloco.algorithm.orthogonalize import BLOCK_ROWS
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.syncer.member_states import Connection
+from hf_diloco.protocol.syncer.members import Members
+
+# Each change of the factor costs a message to every learner, so it only takes the powers of this number.
+_LEVEL = 2**-0.25
+_HYSTERESIS = 0.75  # levels
+_USABLE_SHARE = 0.5  # of the syncer's spare time
+_COST_RATIO = 4  # A damped merge with small blocks takes about this many times as long as an undamped one.
+
+
+class MergeMeasures(NamedTuple):
+    """What a shard has measured in a merge."""
+
+    size: float | None = None  # This is ‖Δ‖ / ‖Θ‖, or None if the merge took no step of the default rule.
+    merge_seconds: float = 0.0
+    update_seconds: float = 0.0  # Checking and adding the updates took this long.
+
+
+@dataclass
+class _Fragment:
+    # These two count from the fragment's previous merge.
+    num_steps: int = 0
+    sum_of_factors: float = 0.0
+    # These describe its latest merge.
+    size_correction: float = 0.0  # This converts its size to that of a whole interval at the script's own rate.
+    num_blocks: int | None = None  # A typical matrix was split into this many. It is None without damping.
+    measures: MergeMeasures | None = None
+    has_time: bool = True  # for damping
+    wanted_factor: float | None = None
+
+
+def real_width(hello: Hello) -> float:
+    """Return the width of a learner's model, or that of a Llama of the size that it stands for in a simulation."""
+    width = typical_width(shape for _, shape in hello.shapes)
+    return max(width, 2048 * math.pow(hello.stands_for / 1e9, 1 / 3))
+
+
+def merge_budget_seconds(config: SyncerConfig, interval: float, step_seconds: float, update_seconds: float) -> float:
+    """Return how long a merge may take without lengthening the interval, if adding its updates takes a given time."""
+    period_seconds = interval * step_seconds * config.syncer_shards / config.num_fragments
+    # A merge delays its own result, and the coordinator answers no learner meanwhile.
+    max_delay_seconds = min(config.overlap_steps * step_seconds, config.link_timeout_seconds)
+    return _USABLE_SHARE * min(period_seconds - update_seconds, max_delay_seconds)
+
+
+class Damper:
+    """Follows the merges of a run that is at ``outer_step``, and whose learners were last given ``rate_factor``."""
+
+    def __init__(self, config: SyncerConfig, members: Members, outer_step: int, rate_factor: float = 1.0) -> None:
+        self._config = config
+        self._members = members
+        self._counted_until = outer_step
+        self._level = round(math.log(rate_factor, _LEVEL))
+        self._fragments = [_Fragment() for _ in range(config.num_fragments)]
+        self._is_allowed = True
+        self._width = self._max_blocks = 1
+
+    def introduce(self, hello: Hello) -> None:
+        """Take note of the model and the optimizer of a learner that joins."""
+        self._width = typical_width(shape for _, shape in hello.shapes)
+        self._max_blocks = math.ceil(real_width(hello) / BLOCK_ROWS)
+        if not (hello.step.is_scalable and may_damp(self._config, self._width, has_adapter=bool(hello.adapters))):
+            self._is_allowed = False
+            self._level = 0
+
+    @property
+    def wanted_factor(self) -> float:
+        """The rate factor that suits the size of the updates, however many learners are working."""
+        return round(math.pow(_LEVEL, self._level), 3)
+
+    @property
+    def rate_factor(self) -> float:
+        """The factor by which the learners should multiply their learning rate now."""
+        if not self._level:
+            return 1.0
+        return max(self.wanted_factor, round(1 / math.sqrt(self._members.work.num_learners), 3))
+
+    def begin_merge(self, index: int, outer_step: int, interval: float, step_seconds: float) -> Damping | None:
+        """Return the choices for a merge of fragment ``index``, or None if its learners trained at their own rate."""
+        if not self._is_allowed:
+            return None
+        self._count_steps(outer_step)
+        fragment = self._fragments[index]
+        num_steps = fragment.num_steps
+        mean_factor = fragment.sum_of_factors / num_steps if num_steps else self.rate_factor
+        fragment.num_steps, fragment.sum_of_factors = 0, 0.0
+        # Like a random walk, an update grows with the square root of its steps.
+        fragment.size_correction = math.sqrt(interval / num_steps) / mean_factor if num_steps else 0.0
+        num_blocks = self._num_blocks(fragment, interval, step_seconds)
+        fragment.has_time = num_blocks <= self._max_blocks
+        if round(math.log(mean_factor, _LEVEL)) == 0:
+            fragment.num_blocks = None
+            return None
+        has_deadline = any(member.connection is Connection.LEAVING for member in self._members.values())
+        fragment.num_blocks = num_blocks if fragment.has_time and not has_deadline else self._max_blocks
+        return Damping(round(mean_factor, 3), math.ceil(self._width / fragment.num_blocks))
+
+    def end_merge(self, index: int, outer_step: int, measures: MergeMeasures) -> None:
+        """Adapt the rate factor to a merge that is complete."""
+        fragment = self._fragments[index]
+        fragment.measures = None if measures.size is None else measures
+        if not self._is_allowed or measures.size is None or not fragment.size_correction:
+            return
+        self._count_steps(outer_step)
+        fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction) if fragment.has_time else 1.0
+        factors = [one.wanted_factor or self.wanted_factor for one in self._fragments]
+        level = math.log(statistics.median(factors), _LEVEL)
+        if abs(level - self._level) > _HYSTERESIS:
+            self._level = round(level)
+
+    def _count_steps(self, outer_step: int) -> None:
+        num_steps, factor = max(outer_step - self._counted_until, 0), self.rate_factor
+        self._counted_until = outer_step
+        for fragment in self._fragments:
+            fragment.num_steps += num_steps
+            fragment.sum_of_factors += num_steps * factor
+
+    def _num_blocks(self, fragment: _Fragment, interval: float, step_seconds: float) -> int:
+        """Return the number of blocks that fits the time, or more than ``_max_blocks`` if none does."""
+        if fragment.measures is None:
+            return self._max_blocks
+        _, seconds, update_seconds = fragment.measures
+        budget = merge_budget_seconds(self._config, interval, step_seconds, update_seconds)
+        if budget <= 0 or (fragment.num_blocks is None and _COST_RATIO * seconds > budget):
+            return self._max_blocks + 1
+        # A part of each merge does not depend on the blocks, so it takes a few merges to reach the best number.
+        return max(math.ceil((fragment.num_blocks or self._max_blocks) * seconds / budget), 1)
