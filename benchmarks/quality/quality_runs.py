@@ -109,6 +109,7 @@ class Result:
     best_loss_before: float | None = None  # of the learners' models at the end of an absence
     mean_interval: float | None = None  # steps between two merges of a fragment
     copy_share: float | None = None  # of the time, for which the busiest learner copies to or from its accelerator
+    damped_share: float | None = None  # of the merges
     source: str | None = None  # see source_stamp.py
 
 
@@ -161,7 +162,13 @@ def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], see
     start_seconds = [0.0] * num_early + [config.total_steps / 2] * setup.num_late
     if not setup.declares_adapters:
         learners[0].adapters = ()
-    run = VirtualRun(config, learners, setup.speeds, seed=seed, start_seconds=start_seconds, stands_for=setup.size)
+    are_damped = []
+
+    def record(kind: str, **fields: Any) -> None:
+        if kind == "round":
+            are_damped.append(fields.get("damping") is not None)
+
+    run = VirtualRun(config, learners, setup.speeds, record, seed, start_seconds=start_seconds, stands_for=setup.size)
     shift_seconds = config.total_steps / (2 * _NUM_SHIFTS)
     for learner_id in range(setup.num_part_time):
         for shift in range(_NUM_SHIFTS):
@@ -178,6 +185,7 @@ def _run_diloco(setup: Setup, config: SyncerConfig, learners: list[Learner], see
         "best_loss_before": best_loss_before,
         "mean_interval": round(run.mean_interval, 2),
         "copy_share": round(max(process.copy_seconds for process in run.processes) / run.now, 4),
+        "damped_share": round(sum(are_damped) / len(are_damped), 3),
     }
 
 

@@ -6,7 +6,8 @@ in the weak directions of the merged update, whose noise the merge has reduced:
 
     c = √(0.02 / size), between max(1 / √M, 1 / 2) and 1        size = ‖Δ‖ / ‖Θ‖ at the script's own rate
 
-This continues the boost of step_rule.py, which ends where damping begins. A damped outer step has three parts:
+This continues the boost of step_rule.py below 1. protocol/syncer/damper.py decides when it applies. A damped outer step
+has three parts:
 
     b ← Δ + μ ‖Δ‖ φ(b)          μ = √(1 - c) · min(n / 24, 1)        φ(x) = x / ‖x‖
     u = ‖Δ‖ φ(Δ + μ b)

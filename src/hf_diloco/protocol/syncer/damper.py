@@ -20,6 +20,9 @@ from hf_diloco.protocol.syncer.members import Members
 # Each change of the factor costs a message to every learner, so it only takes the powers of this number.
 _LEVEL = 2**-0.25
 _HYSTERESIS = 0.75  # levels
+# Damping begins only at this level, which is a size of 0.057. A run whose updates stay smaller, as in most fine-tuning,
+# is limited by the length of its steps, and would only lose from a lower rate.
+_FIRST_LEVEL = 3
 _USABLE_SHARE = 0.5  # of the syncer's spare time
 _COST_RATIO = 4  # A damped merge with small blocks takes about this many times as long as an undamped one.
 
@@ -75,7 +78,9 @@ class Damper:
         """Take note of the model and the optimizer of a learner that joins."""
         self._width = typical_width(shape for _, shape in hello.shapes)
         self._max_blocks = math.ceil(real_width(hello) / BLOCK_ROWS)
-        if not (hello.step.is_scalable and may_damp(self._config, self._width, has_adapter=bool(hello.adapters))):
+        # The updates of Muon are white already, and other optimizers may not follow the learning rate.
+        uses_adam = hello.step.is_scalable and not (hello.training and hello.training.uses_muon)
+        if not (uses_adam and may_damp(self._config, self._width, has_adapter=bool(hello.adapters))):
             self._is_allowed = False
             self._level = 0
 
@@ -121,7 +126,7 @@ class Damper:
         fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction) if fragment.has_time else 1.0
         factors = [one.wanted_factor or self.wanted_factor for one in self._fragments]
         level = math.log(statistics.median(factors), _LEVEL)
-        if abs(level - self._level) > _HYSTERESIS:
+        if abs(level - self._level) > (_HYSTERESIS if self._level else _FIRST_LEVEL):
             self._level = round(level)
 
     def _count_steps(self, outer_step: int) -> None:
