@@ -1,6 +1,5 @@
 """Smoke tests for benchmarks that are too slow for CI. Run them with `make test-extra SUITE=benchmarks`."""
 
-import json
 import math
 import re
 import shutil
@@ -63,11 +62,33 @@ def test_larger_model_benchmark_trains_a_fleet(tmp_path):
 
 
 def test_copying_benchmark_splits_the_loss(tmp_path):
-    run_benchmark("copying.py home --steps 12 --results split.jsonl --models models", tmp_path)
-    record = json.loads((tmp_path / "split.jsonl").read_text().splitlines()[-1])
-    share = record["share_copied"]
+    shutil.copy(BENCHMARKS / "quality" / "larger_model_results.jsonl", tmp_path / "tuned.jsonl")
+    output = run_benchmark("copying.py alone --steps 4 --results tuned.jsonl", tmp_path)
+    loss, copied, others, share = figures(output, "^step 4: all #, copied #, others #, share copied #")
     assert 0 < share < 1
-    assert share * record["copied"] + (1 - share) * record["others"] == pytest.approx(record["loss"], abs=1e-3)
+    assert share * copied + (1 - share) * others == pytest.approx(loss, abs=0.01)
+
+
+def test_second_model_benchmark_prints_the_table_of_the_manual(tmp_path):
+    lines = run_benchmark("second_model.py", tmp_path).splitlines()
+    assert lines[-1].startswith("| Four homes")
+    assert lines[-1] in (BENCHMARKS.parent / "docs" / "quality.md").read_text("utf-8")
+
+
+def test_damping_lowers_the_loss_of_pretraining(tmp_path):
+    output = run_benchmark("damped_workloads.py --only Pre-training --seeds 1 --results new.jsonl", tmp_path)
+    undamped, default = figures(output, r"% \| # \(0.000\) \| #")
+    assert default < undamped
+
+
+def test_more_fragments_help_on_slow_links(tmp_path):
+    output = run_benchmark("few_fragments.py --seeds 1", tmp_path)
+    assert figures(output, "^short, 4 fragments: loss #") < figures(output, "^short, 1 fragments: loss #")
+
+
+def test_whitening_takes_less_than_twice_its_products(tmp_path):
+    output = run_benchmark("whitening_time.py", tmp_path)
+    assert figures(output, "^2048 rows: .*, # times")[0] < 2
 
 
 def test_replacements_benchmark_meets_its_target(tmp_path):

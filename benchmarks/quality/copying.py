@@ -3,33 +3,26 @@
 A token can be copied if it has already followed the same token in its sequence. Models learn to use this rather
 suddenly, so a run that does so late can end far behind.
 
-    python benchmarks/quality/copying.py alone
-    python benchmarks/quality/copying.py home --rate-factor 0.5
+    python benchmarks/quality/copying.py home
+    python benchmarks/quality/copying.py home --rate-factor 0.5 --revision 2    # without damping
 
-A run takes about an hour of one core. Each evaluation is appended to copying_results.jsonl, and its model is kept in
-build/quality/models. Needs gcc and dict-gcide.
+This evaluates the models that larger_model.py has kept. If there are none, it trains the run first, which takes about
+an hour of one core. Needs gcc and dict-gcide.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
 
 import larger_model
 import torch
-from family_models import FamilyLearner, long_sequences
+from family_models import long_sequences
 from quality_runs import use_one_thread
-from quality_tasks import CACHE, TASKS
-from speedup_runs import Job, Recipe, global_model, start_run, train_alone
+from quality_tasks import TASKS
+from speedup_runs import Recipe, make_learner
 from torch import Tensor
-
-import hf_diloco
-
-RESULTS = Path(__file__).with_name("copying_results.jsonl")
-MODELS = CACHE / "models"
 
 
 def can_be_copied(inputs: Tensor, targets: Tensor) -> Tensor:
@@ -39,49 +32,36 @@ def can_be_copied(inputs: Tensor, targets: Tensor) -> Tensor:
     return (has_same_input & has_same_target).tril(-1).any(-1)
 
 
-def _evaluate(name: str, recipe: Recipe, step: int, learner: FamilyLearner) -> None:
+def describe(recipe: Recipe, model: Path) -> str:
+    """Evaluate a kept model."""
+    judge = make_learner(recipe, larger_model.SEED)
+    judge.model.load_state_dict(torch.load(model))
     _, held_out = long_sequences(TASKS[recipe.task])
-    losses, is_copy = learner.token_losses(), can_be_copied(*held_out)
-    parts = {"loss": losses, "copied": losses[is_copy], "others": losses[~is_copy], "share_copied": is_copy.float()}
-    record = {"run": name, "lr": recipe.lr, "release": hf_diloco.__version__, "step": step}
-    line = json.dumps(record | {part: round(float(values.mean()), 4) for part, values in parts.items()})
-    print(line, flush=True)
-    with RESULTS.open("a") as file:
-        file.write(line + "\n")
-    MODELS.mkdir(parents=True, exist_ok=True)
-    torch.save(learner.model.state_dict(), MODELS / f"{name}-{recipe.lr:g}-{step}.pt")
-
-
-def _follow_machine(name: str, recipe: Recipe) -> None:
-    def after_step(step: int, learner: FamilyLearner) -> None:
-        if step % larger_model.EVALUATE_EVERY_STEPS == 0:
-            _evaluate(name, recipe, step, learner)
-
-    train_alone(recipe, larger_model.SEED, after_step)
-
-
-def _follow_fleet(name: str, job: Job) -> None:
-    run = start_run(job, larger_model.SEED)
-    period_seconds = larger_model.EVALUATE_EVERY_STEPS * job.step_seconds / job.num_machines
-    for seconds in count(period_seconds, period_seconds):
-        run.run(until=seconds)
-        _evaluate(name, job.recipe, run.outer_step, global_model(run, job.recipe))
-        if run.saved_at is not None:
-            return
+    losses, is_copy = judge.token_losses(), can_be_copied(*held_out)
+    return (
+        f"step {model.stem}: all {losses.mean():.3f}, copied {losses[is_copy].mean():.3f}, "
+        f"others {losses[~is_copy].mean():.3f}, share copied {is_copy.float().mean():.3f}"
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("run", choices=larger_model.LABELS)
     parser.add_argument("--rate-factor", type=float, default=1.0, help="multiplies the recipe's learning rate")
+    parser.add_argument("--revision", type=int, help="of the arithmetic; 2 is that of release 0.11")
+    parser.add_argument("--results", type=Path, default=larger_model.RESULTS)
+    parser.add_argument("--steps", type=int, default=larger_model.NUM_STEPS)
     options = parser.parse_args()
     use_one_thread()
-    runs = larger_model.runs(larger_model.Records(larger_model.RESULTS))
+    records = larger_model.Records(options.results)
+    runs = larger_model.runs(records, options.steps)
     recipe = replace(runs["alone"], lr=runs["alone"].lr * options.rate_factor)
-    if options.run == "alone":
-        _follow_machine(options.run, recipe)
-    else:
-        _follow_fleet(options.run, replace(runs[options.run], recipe=recipe))
+    run = recipe if options.run == "alone" else replace(runs[options.run], recipe=recipe, revision=options.revision)
+    models = larger_model.models_of(run, larger_model.SEED)
+    if not (models.exists() and records.stored(run, larger_model.SEED)):
+        records.train(run, larger_model.SEED)
+    for model in sorted(models.iterdir(), key=lambda path: int(path.stem)):
+        print(describe(recipe, model), flush=True)
 
 
 if __name__ == "__main__":

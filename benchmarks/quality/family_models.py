@@ -36,7 +36,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
         "num_hidden_layers": 1,
     },
 }
-LARGER_LLAMA = "Larger Llama"
+LARGER_LLAMA, LARGER_NEOX = "Larger Llama", "Larger GPT-NeoX"
 LONG_CONTEXT = 128
 _ARCHITECTURES = FAMILIES | {
     LARGER_LLAMA: {
@@ -46,7 +46,14 @@ _ARCHITECTURES = FAMILIES | {
         "num_hidden_layers": 4,
         "num_attention_heads": 4,
         "max_position_embeddings": LONG_CONTEXT,
-    }
+    },
+    LARGER_NEOX: {
+        "model_type": "gpt_neox",
+        "hidden_size": 128,
+        "intermediate_size": 512,
+        "num_hidden_layers": 3,
+        "max_position_embeddings": LONG_CONTEXT,
+    },
 }
 _NUM_LONG_HELD_OUT = 512
 _EVALUATION_BATCH_SIZE = 16  # It divides the size of every held-out set.

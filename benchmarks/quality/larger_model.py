@@ -151,19 +151,19 @@ def stored_runs(records: Records, num_steps: int = NUM_STEPS) -> dict[str, Recor
     return {name: record for name, run in runs(records, num_steps).items() if (record := records.stored(run, SEED))}
 
 
-def table(by_name: dict[str, Record]) -> str:
+def table(by_name: dict[str, Record], labels: dict[str, str] = LABELS) -> str:
     """Compare the runs with one machine's, as Markdown."""
     rows = []
     for name, record in by_name.items():
         outcome = record.outcome
-        row = {"Run": LABELS[name], "Hours": f"{outcome.seconds / 3600:.1f}", "Loss": f"{outcome.loss:.3f}"}
+        row = {"Run": labels[name], "Hours": f"{outcome.seconds / 3600:.1f}", "Loss": f"{outcome.loss:.3f}"}
         of_fleet = {
             "Change": f"{100 * (outcome.loss / by_name['alone'].outcome.loss - 1):+.1f} %",
             "Crashes": str(outcome.num_failures),
             "Interval": f"{outcome.mean_interval:.0f}",
             "Total GB": f"{outcome.bytes_moved / 1e9:,.0f}",
         }
-        rows.append(row | (of_fleet if name in FLEETS else dict.fromkeys(of_fleet, "")))
+        rows.append(row | (of_fleet if name != "alone" else dict.fromkeys(of_fleet, "")))
     return markdown(rows)
 
 

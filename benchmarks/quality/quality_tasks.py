@@ -32,7 +32,7 @@ SEQUENCE_LENGTH = 32
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
 CACHE = Path(__file__).parents[2] / "build" / "quality"  # tokenized text and pre-trained models
 _NUM_CHARACTERS = 128
-_NUM_BPE_CHUNKS = {"english": 9500, "torch": 1000}  # enough for one pass of the longest run
+_NUM_BPE_CHUNKS = {"english": 9500, "torch": 1000, "more_torch": 5000}  # enough for one pass of the longest run
 _NUM_HELD_OUT = 40_000  # sequences of a corpus
 _CHUNK = 2048  # characters; a chunk is either trained on or held out
 
@@ -69,6 +69,7 @@ TASKS = {
     "tied": _BPE,
     "untied": replace(_BPE, is_tied=False),
     "bpe": _SHORT_BPE,
+    "code": replace(_BPE, text="more_torch", vocab_size=2048),
     "bpe_muon": replace(_SHORT_BPE, muon=True, first_lr=16e-3),
     "large_batch": replace(_SHORT_BPE, batch_size=32),
     "experts": replace(_SHORT_BPE, llama=(2, 32, 32), num_experts=16),
@@ -158,7 +159,7 @@ def _library_sequences(pattern: str) -> tuple[Tensor, Tensor]:
 @cache
 def _corpus_chunks(name: str) -> Tensor:
     """Return the dictionary or the sources of PyTorch as shuffled rows of characters."""
-    if name == "torch":
+    if name in ("torch", "more_torch"):
         paths = sorted(Path(torch.__file__).parent.glob("**/*.py"))
         text = " ".join(path.read_text("ascii", errors="ignore") for path in paths).encode()
     elif DICTIONARY.exists():

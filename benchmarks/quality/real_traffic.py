@@ -1,6 +1,7 @@
 """Compares the default wire format with bf16 on a real model, with real processes.
 
     python benchmarks/quality/real_traffic.py
+    PYTHONPATH=/path/to/checkout/src python benchmarks/quality/real_traffic.py --only-default    # another release
 
 Two learners train all 82 M weights of distilgpt2 with the callback, `accelerate launch`, RPC and the compiled kernels.
 One is killed halfway, and replaced by a process with an empty directory. Prints the held-out loss and the traffic of
@@ -15,6 +16,7 @@ import os
 import random
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import torch
@@ -36,6 +38,8 @@ def write_data(model: Path, path: Path, num_rows: int) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=32)
+    parser.add_argument("--lr", type=float, default=5e-5)
+    parser.add_argument("--only-default", action="store_true", help="leave out the run in bf16")
     parser.add_argument("--keep", type=Path, help="a new directory in which to keep the runs and their logs")
     options = parser.parse_args()
     model = Path(snapshot_download(MODEL, allow_patterns=["config.json", "tokenizer.json", "model.safetensors"]))
@@ -44,17 +48,21 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch, "rows.pt")
         write_data(model, data, 64 + 2 * options.steps)  # the held-out rows and one epoch
-        for wire_format in ("auto", "bf16"):
+        for wire_format in ("auto",) if options.only_default else ("auto", "bf16"):
             directory = Path(options.keep or scratch, wire_format).resolve()
-            fleet = Fleet(directory, [str(model), str(data), str(options.steps)], 0, "real_traffic_train.py")
+            arguments = [str(one) for one in (model, data, options.steps, options.lr)]
+            fleet = Fleet(directory, arguments, 0, "real_traffic_train.py")
+            started_at = time.monotonic()
             losses[wire_format] = fleet.train(kills=[(1,)], syncer_flags=["--wire-format", wire_format])
             status = json.loads((directory / "syncer" / "run" / "status.json").read_text())
             print(
                 f"{wire_format}: loss {losses[wire_format]:.4f}, {status['bytes_received'] / 1e9:.2f} GB up and "
-                f"{status['bytes_sent'] / 1e9:.2f} GB down in {status['merges']} merges",
+                f"{status['bytes_sent'] / 1e9:.2f} GB down in {status['merges']} merges, "
+                f"{time.monotonic() - started_at:.0f} s. The syncer used {fleet.syncer_cpu_seconds:.0f} s of CPU "
+                f"and {fleet.syncer_peak_bytes / 1e9:.2f} GB.",
                 flush=True,
             )
-    return 0 if losses["auto"] <= 1.005 * losses["bf16"] else 1
+    return 0 if options.only_default or losses["auto"] <= 1.005 * losses["bf16"] else 1
 
 
 if __name__ == "__main__":

@@ -13,11 +13,12 @@ from hf_diloco import DiLoCoCallback
 NUM_HELD_OUT = 64
 
 if __name__ == "__main__":
-    model_path, data_path, num_steps = sys.argv[1:]
+    model_path, data_path, num_steps, lr = sys.argv[1:]
     rows = [{"input_ids": row, "labels": row} for row in torch.load(data_path)]
     arguments = TrainingArguments(
         "out",
         max_steps=int(num_steps),
+        learning_rate=float(lr),
         per_device_train_batch_size=1,
         gradient_accumulation_steps=2,
         use_cpu=True,

@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import psutil
 from tokenizers import ByteLevelBPETokenizer
 
 import hf_diloco
@@ -86,6 +87,8 @@ class Fleet:
     def __init__(
         self, directory: Path, arguments: list[str], batch_seconds: float, script: str = "replacements_train.py"
     ) -> None:
+        self.syncer_cpu_seconds = 0.0  # These two leave out the syncer's RPC processes.
+        self.syncer_peak_bytes = 0
         self._script = Path(__file__).resolve().with_name(script)
         self._directory = directory
         self._arguments = arguments
@@ -149,9 +152,17 @@ class Fleet:
         path = self._run_dir / "status.json"
         return (json.loads(path.read_text()).get("progress") or 0.0) if path.exists() else 0.0
 
+    def _measure_syncer(self) -> None:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            syncer = psutil.Process(self._processes[self._run_dir.parent].pid)
+            times = syncer.cpu_times()
+            self.syncer_cpu_seconds = times.user + times.system
+            self.syncer_peak_bytes = max(self.syncer_peak_bytes, syncer.memory_info().rss)
+
     def _wait_until(self, is_done: Callable[[], bool]) -> None:
         while True:
             codes = {machine: process.poll() for machine, process in self._processes.items()}
+            self._measure_syncer()
             if is_done():
                 return
             for machine, code in codes.items():

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import torch
 from failures import Failures, Period
-from family_models import LARGER_LLAMA, FamilyLearner, chains, long_sequences
+from family_models import LARGER_LLAMA, LARGER_NEOX, FamilyLearner, chains, long_sequences
 from post_training import METHODS
 from quality_runs import Setup
 from quality_tasks import TASKS, Examples, Learner, dataset, held_out
@@ -125,7 +125,7 @@ def make_learner(recipe: Recipe, seed: int) -> Learner:
     task = replace(TASKS[recipe.task], num_steps=recipe.num_steps, num_held_out=1024)
     if recipe.reads_chains:
         training, evaluation = chains(task.vocab_size)
-    elif recipe.family == LARGER_LLAMA:
+    elif recipe.family in (LARGER_LLAMA, LARGER_NEOX):
         training, evaluation = long_sequences(task)
     else:
         training, evaluation = dataset(task)[0], held_out(task)

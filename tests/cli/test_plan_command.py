@@ -169,6 +169,16 @@ def test_plan_warns_if_bandwidth_is_too_low_for_sync_interval(hf_diloco):
     assert "times less frequent than requested" in out
 
 
+def test_plan_counts_the_time_of_damping(hf_diloco):
+    def details(num_cores):
+        site = "--learners", 4, "--step-seconds", 1, "--syncer-cores", num_cores, "--syncer-shards", 1
+        return hf_diloco("plan", "1B", *site, "--sync-every", 24, "--details")[1]
+
+    undamped, damped = map(int, re.findall(r"(\d+)% busy", details(16)))
+    assert undamped + 25 < damped < 75
+    assert "needs more cores" in details(1)
+
+
 def test_plan_warns_about_slow_cpu(hf_diloco):
     site = "--learners", 8, "--step-seconds", 0.1, "--bandwidth-mbps", 10**6, "--syncer-cores", 1
     out = hf_diloco("plan", "7B", *site, "--syncer-shards", 1, "--sync-every", 24, "--details")[1]

@@ -11,7 +11,7 @@ from rounds_learner import Speed, make_hello
 from rounds_world import World
 from test_rounds_properties import check_world, faults, relaxed, worlds
 
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
 from hf_diloco.protocol.syncer import flow
 from hf_diloco.storage.run_spec import RunSpec, layout_of
 
@@ -73,11 +73,17 @@ def test_default_layout_limits_fragment_size(billions, num_fragments):
 
 @pytest.mark.parametrize(
     ("millions", "given", "num_fragments"),
-    [(1, {}, 1), (11, {}, 10), (26, {}, 24), (1, {"syncer_shards": 6}, 6), (1, {"preset": "paper"}, 24)],
+    [(1, {}, 4), (11, {}, 10), (26, {}, 24), (1, {"syncer_shards": 6}, 6), (1, {"preset": "paper"}, 24)],
 )
 def test_small_models_get_fewer_fragments(millions, given, num_fragments):
     layout = layout_of(SyncerConfig(**given), {f"layer.{index}": (100, 100 * millions) for index in range(100)})
     assert layout.num_fragments == num_fragments
+
+
+@pytest.mark.parametrize(("num_rows", "revision", "expected"), [(255, 3, 1), (256, 3, 2), (512, 3, 4), (512, 2, 1)])
+def test_only_new_runs_get_a_few_small_fragments(num_rows, revision, expected):
+    config = config_from_stored(config_to_dict(SyncerConfig()) | {"revision": revision})
+    assert layout_of(config, {"weight": (num_rows, 1024)}).num_fragments == expected
 
 
 def test_old_run_without_size_limit_keeps_its_layout():

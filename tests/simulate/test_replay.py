@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
+from functools import partial
 
 import pytest
 import torch
@@ -14,10 +15,13 @@ from whole.in_process_world import RestartWorld, World, make_model, parameters, 
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.protocol.schedule import StepSpec
+from hf_diloco.protocol.syncer import damper
 from hf_diloco.simulate.cluster import Cluster
 from hf_diloco.simulate.recording import Recording
 from hf_diloco.simulate.replay import Replay
 from hf_diloco.simulate.taped_run import run_on_tape
+from hf_diloco.storage.saved_run import History
 from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
@@ -28,7 +32,8 @@ STEPS = 40
 class Threads:
     """Runs the learners of a replay as threads."""
 
-    def __init__(self, model):
+    def __init__(self, model, script=None):
+        self._script = script or partial(train, steps=STEPS, pace_seconds=0)
         self.hub = InProcessHub()
         self.models = {}
         self.failures = []
@@ -52,7 +57,7 @@ class Threads:
 
     def _run(self, learner_id, death):
         try:
-            train(self, learner_id, steps=STEPS, dies=death.is_set, pace_seconds=0, model=copy.deepcopy(self._model))
+            self._script(self, learner_id, dies=death.is_set, model=copy.deepcopy(self._model))
         except SystemExit:
             pass
         except BaseException as error:
@@ -102,8 +107,8 @@ def run(request, tmp_path_factory):
     return read_tape(world.directory.tape), world
 
 
-def replay(tape, model=None):
-    threads = Threads(model or make_model())
+def replay(tape, model=None, script=None):
+    threads = Threads(model or make_model(), script)
     replay = Replay(Recording(tape), threads.hub, threads)
     try:
         replay.run()
@@ -235,3 +240,43 @@ def test_replaying_simulated_tape_trains_a_real_model(tmp_path):
     final = torch.cat([again.state.tensors()[name].flatten() for name, _ in make_model().named_parameters()])
     assert torch.equal(parameters(threads.models[0]), final)
     assert not torch.equal(final, parameters(make_model()))
+
+
+def wander(world, learner_id, *, model, is_done, dies=lambda: False):
+    """Take large random steps with AdamW, until ``is_done`` accepts their number."""
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1, weight_decay=1.0)
+    learner = world.learner(learner_id, model=model, steps=10**6, optimizer=optimizer, step=StepSpec(is_scalable=True))
+    generator = torch.Generator().manual_seed(learner_id)
+    learner.join(interrupted=dies)
+    num_steps = 0
+    while not (dies() or is_done(learner_id, num_steps)):
+        model.weight.grad = torch.randn(model.weight.shape, generator=generator)
+        optimizer.step()
+        learner.step(tokens=8)
+        num_steps += 1
+    learner.finish(interrupted=dies)
+
+
+def test_damped_run_replays_and_its_tape_tells_the_rate_to_resume_with(tmp_path, monkeypatch):
+    monkeypatch.setattr(damper, "merge_budget_seconds", lambda *_: 1000.0)
+    world = World(tmp_path, expected_learners=2, min_quorum=2, sync_every=8)
+    model, last_steps = nn.Linear(48, 48, bias=False), {}
+
+    def has_damped_twice(learner_id, num_steps):
+        last_steps[learner_id] = num_steps
+        threading.Event().wait(0.003)  # a step takes time
+        return sum(bool(line.get("damping") and line.get("update_size")) for line in world.tape("round")) >= 2
+
+    for learner_id in range(2):
+        world.start(wander, world, learner_id, model=copy.deepcopy(model), is_done=has_damped_twice)
+    world.join()
+    tape = read_tape(world.directory.tape)
+    again, _ = replay(tape, model, partial(wander, is_done=lambda who, num_steps: num_steps == last_steps[who]))
+    assert torch.equal(again.state.tensors()["weight"], world.syncer.model()[0]["weight"])
+
+    first = next(index for index, line in enumerate(tape) if line.get("damping"))
+    assert (
+        History(known_learners=set(), gone_learners=set(), incarnation=0).read(tape[: first + 1]).rate_factor
+        == tape[first]["damping"][0]
+        < 1
+    )

@@ -87,6 +87,7 @@ class World:
         resumed_at: int = 0,
         resumed_from: str = "",
         optimizer: torch.optim.Optimizer | None = None,
+        **script: Any,
     ) -> Leader:
         model = model if model is not None else make_model()
         self.models[learner_id] = model
@@ -102,6 +103,7 @@ class World:
             resumed_from=resumed_from,
             link=link,
             optimizer=optimizer,
+            **script,
         )
 
     def tape(self, kind: str) -> list[dict[str, Any]]:

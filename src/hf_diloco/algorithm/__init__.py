@@ -13,6 +13,7 @@ that the learner applied. Q rounds to the wire format, and φ(x) = x / ‖x‖.
     8. arrival         θ ← Θ̂, plus any unmerged progress        a learner applies the result
 
 `clipping` precedes all of these, in each inner step, and `step_rule` adapts step 6. Neither is in the paper.
+Nor are `damping` and `whitening`, which replace steps 4 and 6 when updates are large.
 `optimizer_summary` and `gradient_scale` replace the paper's copy of a peer's inner optimizer.
 `recipe` builds steps 3 and 6 from the settings, and `custom` replaces them with a user's code. `hf_diloco.protocol`
 decides when a round opens and closes. `hf_diloco.kernels` has faster copies of the built-in steps, which the syncer

@@ -109,6 +109,9 @@ def _host_rows(forecast: Forecast, syncer: str) -> Iterator[Row]:
         source = "measured here" if cpu.num_cores is None else "estimated"
         cores = f"{cpu.cores} core{'s' * (cpu.cores > 1)}"
         yield f"CPU of {syncer}", f"{needs.cpu_load(site):.0%} busy with {cores}, {source}"
+        if (added := needs.whitening_load(site)) is not None:
+            damped = f"up to {needs.cpu_load(site) + added:.0%} busy" if added else "needs more cores"
+            yield "  with damping", f"{damped}, mainly in pre-training"
         needed, possible = needs.merges_per_second(site), needs.max_merges_per_second(site)
         yield "  merges per second", f"{figures(needed)} needed, {figures(possible)} possible"
     yield f"memory of {syncer}", size(needs.memory)

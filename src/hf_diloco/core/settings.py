@@ -174,7 +174,8 @@ class SyncerConfig:
     outer_boost: float = _setting(
         _DefaultRate(1.0),
         "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The default merge rule "
-        "uses less, and no boost for large updates. If outer_lr or outer_momentum is given, the default is 0.",
+        "uses less, and no boost for large updates. Any explicit value turns off the damping of large updates. "
+        "If outer_lr or outer_momentum is given, the default is 0.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"),

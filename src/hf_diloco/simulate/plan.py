@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from hf_diloco.algorithm.codec import encoded_size
+from hf_diloco.algorithm.damping import may_damp, typical_width
 from hf_diloco.algorithm.orthogonalize import is_orthogonalized
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
@@ -22,6 +23,7 @@ from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.crashes import REMEMBERED_STEPS, expected_max_interval
+from hf_diloco.protocol.syncer.damper import COST_RATIO, llama_width, merge_budget_seconds
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
@@ -327,6 +329,23 @@ class Needs:
     def cpu_load(self, site: Site) -> float:
         """Return the steady-state CPU utilization of the largest shard. It exceeds 1 if the shard is overloaded."""
         return self.merges_per_second(site) / self.max_merges_per_second(site)
+
+    def whitening_load(self, site: Site) -> float | None:
+        """Return what damping adds to :meth:`cpu_load`, 0 if there is no time for it, or None if it cannot apply."""
+        width, cpu = typical_width(self.layout.shapes.values()), site.syncer_cpu
+        if width == 1:  # The model was given as a number of parameters.
+            width = round(llama_width(self.layout.num_parameters))
+        suits_learners = self.num_learners > 1 and not (self._training and self._training.uses_muon)
+        if cpu is None or not (suits_learners and may_damp(self.config, width, has_adapter=self._is_adapter)):
+            return None
+        size = self.layout.num_parameters / self._num_fragments
+        cost = cpu.cost(self.upload_format, orthogonalizes=True)
+        update_seconds, merge_seconds = self.num_learners * size * cost.update, size * cost.step
+        budget = merge_budget_seconds(self.resolved_config, self.sync_every, site.step_seconds, update_seconds)
+        if COST_RATIO * merge_seconds > budget:
+            return 0.0
+        added_seconds = min(size * cpu.whitening_cost(width), budget - merge_seconds)
+        return added_seconds * self.merges_per_second(site) * self.shard_fraction
 
     def merges_per_second(self, site: Site) -> float:
         """Return the configured rate of fragment merges in steady state."""

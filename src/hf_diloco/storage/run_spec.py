@@ -24,6 +24,8 @@ from hf_diloco.protocol.syncer.flow import min_num_fragments
 from hf_diloco.storage import events
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
+# A few fragments may be smaller. A slow link then returns each sooner, and uploads one while it downloads another.
+_MAX_SMALL_FRAGMENTS, _MIN_SMALL_FRAGMENT_PARAMETERS = 4, 1 << 17
 _OPTIONAL = ("training_key", "estimated_steps", "decay_share", "num_reopenings", "num_make_up_steps")
 
 
@@ -250,6 +252,9 @@ def layout_of(
         if config.preset != "paper":
             num_parameters = round(size_factor * sum(math.prod(shape) for shape in shapes.values()))
             num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
+            if config.revision > 2:
+                num_small = min(num_parameters // _MIN_SMALL_FRAGMENT_PARAMETERS, _MAX_SMALL_FRAGMENTS)
+                num_fragments = max(num_fragments, num_small)
         num_needed = max(config.syncer_shards, min_num_fragments(shapes.values(), size_factor))
         num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments, adapters=adapters)

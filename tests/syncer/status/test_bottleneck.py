@@ -46,6 +46,15 @@ def test_shards_share_the_load():
     assert one_merge_per_second(1.6, 0.4).utilization(2) == (0.8, 0.2)
 
 
+@pytest.mark.parametrize(("damped_seconds", "expected"), [(0.45, "network"), (0.05, "cpu")])
+def test_spare_time_that_damping_fills_is_no_bottleneck(damped_seconds, expected):
+    recent = RecentMerges()
+    for now in range(4):
+        recent.add(now, 0, cpu_seconds=0.6, disk_seconds=0.1, damped_seconds=damped_seconds)
+    assert recent.utilization(1).cpu == 0.6
+    assert recent.without_damping(recent.utilization(1), 1).bottleneck == expected
+
+
 def test_utilization_requires_at_least_two_merges():
     recent = RecentMerges()
     assert recent.utilization(1) is None

@@ -24,7 +24,7 @@ _HYSTERESIS = 0.75  # levels
 # is limited by the length of its steps, and would only lose from a lower rate.
 _FIRST_LEVEL = 3
 _USABLE_SHARE = 0.5  # of the syncer's spare time
-_COST_RATIO = 4  # A damped merge with small blocks takes about this many times as long as an undamped one.
+COST_RATIO = 4  # A damped merge with small blocks takes about this many times as long as an undamped one.
 
 
 class MergeMeasures(NamedTuple):
@@ -48,10 +48,15 @@ class _Fragment:
     wanted_factor: float | None = None
 
 
+def llama_width(num_parameters: int) -> float:
+    """Estimate the width of a Llama with this many parameters."""
+    return 2048 * math.pow(num_parameters / 1e9, 1 / 3)
+
+
 def real_width(hello: Hello) -> float:
     """Return the width of a learner's model, or that of a Llama of the size that it stands for in a simulation."""
     width = typical_width(shape for _, shape in hello.shapes)
-    return max(width, 2048 * math.pow(hello.stands_for / 1e9, 1 / 3))
+    return max(width, llama_width(hello.stands_for))
 
 
 def merge_budget_seconds(config: SyncerConfig, interval: float, step_seconds: float, update_seconds: float) -> float:
@@ -142,7 +147,7 @@ class Damper:
             return self._max_blocks
         _, seconds, update_seconds = fragment.measures
         budget = merge_budget_seconds(self._config, interval, step_seconds, update_seconds)
-        if budget <= 0 or (fragment.num_blocks is None and _COST_RATIO * seconds > budget):
+        if budget <= 0 or (fragment.num_blocks is None and COST_RATIO * seconds > budget):
             return self._max_blocks + 1
         # A part of each merge does not depend on the blocks, so it takes a few merges to reach the best number.
         return max(math.ceil((fragment.num_blocks or self._max_blocks) * seconds / budget), 1)

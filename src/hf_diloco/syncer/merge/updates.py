@@ -258,7 +258,14 @@ class Updates:
         now = time.monotonic()
         cpu_seconds = report.update_seconds + report.merge_seconds
         disk_seconds = report.disk_seconds + now - started_at
-        self._ledger.recent.add(now, action.fragment_index, cpu_seconds=cpu_seconds, disk_seconds=disk_seconds)
+        damped_seconds = report.merge_seconds if action.damping else 0.0
+        self._ledger.recent.add(
+            now,
+            action.fragment_index,
+            cpu_seconds=cpu_seconds,
+            disk_seconds=disk_seconds,
+            damped_seconds=damped_seconds,
+        )
         self._state.note_merge(action.fragment_index, journal_entry(event).result)
         self._command(action.fragment_index, sm.Commit(action.fragment_index))
         self._ledger.add_merge(collected.participants)

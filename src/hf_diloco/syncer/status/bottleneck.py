@@ -21,6 +21,7 @@ class _Merge(NamedTuple):
     fragment_index: int
     cpu_seconds: float
     disk_seconds: float
+    damped_seconds: float
 
 
 class Utilization(NamedTuple):
@@ -43,9 +44,11 @@ class RecentMerges:
     def __init__(self) -> None:
         self._merges: deque[_Merge] = deque(maxlen=_NUM_MERGES + 1)
 
-    def add(self, now: float, fragment_index: int, *, cpu_seconds: float, disk_seconds: float) -> None:
-        """Record a committed merge."""
-        self._merges.append(_Merge(now, fragment_index, cpu_seconds, disk_seconds))
+    def add(
+        self, now: float, fragment_index: int, *, cpu_seconds: float, disk_seconds: float, damped_seconds: float = 0.0
+    ) -> None:
+        """Record a committed merge. ``damped_seconds`` is the part of ``cpu_seconds`` that a damped step took."""
+        self._merges.append(_Merge(now, fragment_index, cpu_seconds, disk_seconds, damped_seconds))
 
     @property
     def last_at(self) -> float | None:
@@ -67,6 +70,12 @@ class RecentMerges:
             disk[shard] += merge.disk_seconds
         fractions = max(max(cpu.values()) / seconds, process_load), max(disk.values()) / seconds
         return Utilization(*(round(min(fraction, 1.0), 3) for fraction in fractions))
+
+    def without_damping(self, utilization: Utilization, num_shards: int) -> Utilization:
+        """Subtract the damped steps from :meth:`utilization`. They fill spare time, and so never limit the merges."""
+        first, *others = self._merges
+        share = sum(merge.damped_seconds for merge in others) / (others[-1].committed_at - first.committed_at)
+        return utilization._replace(cpu=utilization.cpu - share / num_shards)
 
 
 class ProcessLoad:

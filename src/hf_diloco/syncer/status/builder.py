@@ -252,4 +252,4 @@ def _describe_bottleneck(status: Status, ledger: Ledger, cpu_load: float) -> Non
     status.syncer_cpu_busy, status.syncer_disk_busy = utilization
     is_waiting = status.learners_needed is not None or status.unavailable_shards
     if status.state == "training" and status.is_behind and not is_waiting:
-        status.bottleneck = utilization.bottleneck
+        status.bottleneck = ledger.recent.without_damping(utilization, status.syncer_shards).bottleneck

@@ -1,0 +1,105 @@
+"""Tests the arithmetic of damped merges against its equations."""
+
+import pytest
+import torch
+
+from hf_diloco import SyncerConfig
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.damping import Damping, add_momentum_, typical_width
+from hf_diloco.algorithm.whitening import whiten_
+from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.kernels import recorded_arithmetic
+from hf_diloco.kernels.pool import Pool
+from hf_diloco.protocol.messages import Shares, Version
+from hf_diloco.storage.global_model.state import GlobalState
+
+pytestmark = pytest.mark.fast
+
+
+def skewed(*shape):
+    """Return noise with one dominant direction."""
+    return torch.randn(shape, generator=torch.Generator().manual_seed(0)) + 1
+
+
+def whitened(tensor, block_rows=1000, name="weight", map_tasks=map):
+    (fragment,) = FragmentLayout.build({name: tensor.shape}, 1).fragments
+    step = tensor.flatten().clone()
+    whiten_(step, fragment, Damping(0.5, block_rows), map_tasks)
+    return step.view_as(tensor)
+
+
+def by_svd(block, gain=2):
+    left, values, right = torch.linalg.svd(block.double(), full_matrices=False)
+    squares = values.square() / values.square().mean()
+    return ((left * values * (0.5 + (gain - 0.5) * 1.2 / (squares + 0.2))) @ right).float()
+
+
+def assert_close(found, expected):
+    assert (found - expected).norm() < 1e-4 * expected.norm()
+
+
+@pytest.mark.parametrize("shape", [(40, 70), (70, 40), (300, 600), (600, 300), (1, 9)])
+def test_whole_matrix_follows_the_equation(shape):
+    assert_close(whitened(skewed(*shape)), by_svd(skewed(*shape)))
+
+
+def test_smaller_blocks_take_shorter_steps():
+    matrix = skewed(63, 100)
+    expected = torch.cat([by_svd(block, gain=2**0.5) for block in matrix.split(4)])
+    assert_close(whitened(matrix, block_rows=4), expected)
+    assert_close(whitened(matrix.T, block_rows=4), expected.T)
+
+
+def test_embeddings_experts_convolutions_and_vectors():
+    assert_close(whitened(skewed(90, 40), name="embed_tokens.weight"), by_svd(skewed(90, 40), gain=2**1.5))
+    assert_close(whitened(skewed(3, 20, 30)), torch.stack([by_svd(expert) for expert in skewed(3, 20, 30)]))
+    assert_close(whitened(skewed(8, 4, 3, 3)).flatten(1), by_svd(skewed(8, 4, 3, 3).flatten(1)))
+    assert torch.equal(whitened(skewed(50)), skewed(50))
+
+
+@pytest.mark.parametrize("scale", [0, 1e-30, 1e-12, 1, 1e17, 1e19])
+def test_degenerate_update_stays_bounded_and_keeps_its_zero_rows(scale):
+    matrix = torch.zeros(64, 300)
+    matrix[:3] = scale
+    result = whitened(matrix)
+    assert not result[3:].any()
+    assert 0.5 * scale <= result[:3].min() <= result.max() <= 2.001 * scale
+
+
+@pytest.mark.parametrize("block_rows", [32, 600])
+def test_result_does_not_depend_on_the_threads(block_rows):
+    matrix = skewed(1100, 600)
+    assert torch.equal(whitened(matrix, block_rows, map_tasks=Pool(3).map), whitened(matrix, block_rows))
+
+
+@pytest.mark.parametrize("earlier_length", [1e-3, 1e3])
+@pytest.mark.parametrize(("num_steps", "momentum"), [(12, 0.25), (24, 0.5), (100, 0.5)])
+def test_momentum_changes_only_the_direction(earlier_length, num_steps, momentum):
+    delta, buffer = torch.tensor([2.0, 0.0]), torch.tensor([0.0, earlier_length])
+    add_momentum_(delta, buffer, 0.75, num_steps)
+    direction = torch.tensor([1 + momentum, momentum**2])
+    assert_close(delta, 2 * direction / direction.norm())
+    assert_close(buffer, torch.tensor([2, 2 * momentum]))
+
+
+def test_zero_update_stays_zero():
+    delta, buffer = torch.zeros(4), torch.zeros(4)
+    add_momentum_(delta, buffer, 0.5, 24)
+    assert delta.tolist() == buffer.tolist() == [0] * 4
+
+
+@pytest.mark.parametrize("arithmetic", [Arithmetic.name, "fused-1"])
+@pytest.mark.parametrize("num_learners", [1, 4])
+def test_merge_takes_its_share_of_the_whitened_step_unless_one_learner_is_left(arithmetic, num_learners):
+    update = skewed(64, 96)
+    state = GlobalState(FragmentLayout.build({"weight": update.shape}, 1), SyncerConfig())
+    state.arithmetic = recorded_arithmetic(arithmetic)
+    shares = Shares(num_learners, step_scale=0.5)
+    state.merge(0, update.flatten().clone(), Version(1, 24), {0: ""}, shares, damping=Damping(0.5, 64))
+    assert_close(state.values[0].view_as(update), -0.5 * (by_svd(update) if num_learners > 1 else update))
+
+
+def test_width_is_that_of_most_parameters():
+    assert typical_width([(1000, 64), (8, 64), (8, 64), (64,), (), (0, 5)]) == 64
+    assert typical_width([(8, 128, 256), (128, 8)]) == 128
+    assert typical_width([(5000,), (40, 40)]) == 1

@@ -1,0 +1,155 @@
+"""Tests when a run damps its learners' rate, and how much of the syncer's time it spends on whitening."""
+
+import math
+
+import pytest
+import torch
+
+from hf_diloco import SyncerConfig
+from hf_diloco.core.settings import config_from_stored, config_to_dict
+from hf_diloco.protocol.schedule import Schedule, StepSpec
+from hf_diloco.simulate.real_size import RealSize
+from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+
+pytestmark = pytest.mark.fast
+
+INTERVAL, NUM_STEPS, LARGE = 8, 64, 0.15
+
+
+class Wandering:
+    """A matrix that takes a random walk. ``sizes`` gives the relative distance per interval, in parts of the run."""
+
+    schedule = Schedule()
+    step_spec = StepSpec(is_scalable=True)
+
+    def __init__(self, seed, sizes, width=64, **attributes):
+        vars(self).update(attributes)
+        self.shapes = {"weight": (128, width)}
+        self.values = torch.ones(128, width)
+        self.factors = []
+        self._sizes = sizes
+        self._generator = torch.Generator().manual_seed(seed)
+
+    def begin_step(self, global_step):
+        self._size = self._sizes[global_step * len(self._sizes) // (NUM_STEPS + 1)]
+        self.factors.append(self.schedule.rate_factor)
+
+    def end_step(self):
+        length = self._size * self.factors[-1] * self.values.square().mean().sqrt() / math.sqrt(INTERVAL)
+        self.values += length * torch.randn(self.values.shape, generator=self._generator)
+        return 10
+
+    def forget(self):
+        pass
+
+    def _part(self, fragment):
+        (part,) = fragment.slices
+        return self.values[part.first_row : part.last_row].view(-1)
+
+    def read(self, fragment):
+        return self._part(fragment).clone()
+
+    def add_(self, fragment, correction):
+        self._part(fragment).add_(correction)
+
+    def write_(self, fragment, value):
+        self._part(fragment).copy_(value)
+
+
+class Run(VirtualRun):
+    def __init__(self, *sizes, num_learners=4, step_seconds=1.0, stands_for=None, revision=3, model=(), **settings):
+        config = SyncerConfig(total_steps=NUM_STEPS, sync_every=INTERVAL, num_fragments=2, **settings)
+        config = config_from_stored(config_to_dict(config) | {"revision": revision})
+        models = [Wandering(seed, sizes, **dict(model)) for seed in range(num_learners)]
+        self.factors = models[0].factors
+        self.merges = []
+        speeds = [Speed(step_seconds=step_seconds)] * num_learners
+        super().__init__(config, models, speeds, self._note, stands_for=stands_for)
+
+    def _note(self, kind, **fields):
+        if kind == "round":
+            self.merges.append(fields)
+
+    def finished(self):
+        self.run()
+        return self
+
+    @property
+    def block_rows(self):
+        return [merge["damping"][1] for merge in self.merges if merge.get("damping")]
+
+
+@pytest.mark.parametrize(("size", "factors"), [(0.003, [1]), (0.05, [1]), (0.064, [0.5, 0.595]), (LARGE, [0.5])])
+def test_rate_falls_only_for_large_updates(size, factors):
+    """A size of 0.064 asks for 0.56, which is within the hysteresis of two levels."""
+    run = Run(size).finished()
+    assert min(run.factors) == run.factors[-1] in factors
+    assert bool(run.block_rows) == (factors != [1])
+
+
+@pytest.mark.parametrize(("num_learners", "factor"), [(1, 1), (2, 0.707), (3, 0.577), (6, 0.5)])
+def test_few_learners_limit_the_factor(num_learners, factor):
+    assert min(Run(LARGE, num_learners=num_learners).finished().factors) == factor
+
+
+def test_rate_returns_as_updates_shrink():
+    run = Run(LARGE, 0.04, 0.01).finished()
+    assert [run.factors[step] for step in (20, 41, -1)] == [0.5, 0.707, 1]
+
+
+def test_merge_gets_the_mean_factor_of_its_steps():
+    run = Run(0.01, LARGE).finished()
+    for merge in run.merges[:-2]:
+        update = merge["participants"][0]
+        mean = sum(run.factors[update["at_step"] - update["steps"] : update["at_step"]]) / update["steps"]
+        assert (merge.get("damping") or [1])[0] == pytest.approx(mean, abs=0.13)
+
+
+def test_last_learner_returns_to_its_own_rate():
+    run = Run(LARGE, num_learners=2)
+    run.at(30, lambda: run.crash(1, away_seconds=1000))
+    run.run(until=NUM_STEPS)
+    assert (run.factors[25], run.factors[-1]) == (0.707, 1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"revision": 2},
+        {"outer_boost": 1.0},
+        {"merge": "rms", "outer_lr": 0.9},
+        {"merge": "rms", "outer_momentum": 0.5},
+        {"merge": "rda"},
+        {"on_arrival": "overwrite"},
+        {"model": {"width": 32}},
+        {"model": {"adapters": ("weight",)}},
+        {"model": {"uses_muon": True}},
+        {"model": {"step_spec": StepSpec()}},
+    ],
+    ids=str,
+)
+def test_stored_runs_explicit_settings_and_other_models_are_not_damped(options):
+    run = Run(LARGE, num_learners=2, **options).finished()
+    assert (set(run.factors), run.block_rows) == ({1}, [])
+
+
+def test_matrix_that_is_wider_than_one_block_is_damped():
+    assert Run(LARGE, num_learners=2, model={"width": 33}).finished().block_rows[-1] == 33
+
+
+@pytest.mark.parametrize(("step_seconds", "allowed_rows"), [(10, [64]), (1.5, range(8, 33)), (0.5, [None])])
+def test_blocks_fit_the_spare_time_of_the_syncer(step_seconds, allowed_rows):
+    options = {"step_seconds": step_seconds, "stands_for": RealSize(10**8, num_syncer_cores=1), "num_learners": 2}
+    run, undamped = Run(LARGE, **options).finished(), Run(LARGE, revision=2, **options).finished()
+    assert len(run.merges) == len(undamped.merges)
+    assert (run.merges[-3].get("damping") or [1, None])[1] in allowed_rows
+
+
+def test_learner_that_leaves_does_not_wait_for_large_blocks():
+    run = Run(LARGE)
+    run.run(until=33)
+    num_earlier = len(run.block_rows)
+    run.preempt(1, notice_seconds=10, away_seconds=1000)
+    run.run(until=60)
+    assert run.block_rows[num_earlier - 1] == run.block_rows[-1] == 64
+    assert 32 in run.block_rows[num_earlier:]
