@@ -5,8 +5,9 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.arithmetic import Arithmetic
-from hf_diloco.algorithm.damping import Damping, add_momentum_, typical_width
-from hf_diloco.algorithm.whitening import whiten_
+from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.matrix_shapes import typical_width
+from hf_diloco.algorithm.whitening import add_momentum_, whiten_
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.kernels.pool import Pool

@@ -13,7 +13,6 @@ keeps the dominant directions longer.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -21,11 +20,10 @@ from contextlib import contextmanager, suppress
 import torch
 from torch import Tensor
 
+from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS, matrix_shape
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 
-BLOCK_ROWS = 32
 _BATCH_VALUES = 1 << 18  # processed at a time, or one block if that is larger; bounds the scratch memory
-_MIN_STACKED_SIDE = 16  # a 3-D tensor with a shorter side is a convolution kernel, not a stack of matrices
 # The noise floor of each encoding, relative to the norm of a row. Most exceed the rounding error of one update, and
 # that of int4-even the error of a mean of two.
 _NOISE_FLOORS = {"fp32": 0.0, "bf16": 0.003, "int8": 0.015, "int4": 0.25, "int2": 0.4, "int4-even": 0.1}
@@ -115,13 +113,6 @@ def single_thread() -> Iterator[None]:
         yield
     finally:
         torch.set_num_threads(num_threads)
-
-
-def matrix_shape(shape: Sequence[int]) -> tuple[int, int]:
-    """Return the shape of the matrix that a tensor holds, or of each one in a stack. A vector counts as a column."""
-    if len(shape) == 3 and min(shape[1:]) >= _MIN_STACKED_SIDE:
-        return shape[1], shape[2]
-    return math.prod(shape[:1]), math.prod(shape[1:])
 
 
 def wide_matrices(step: Tensor, part: FragmentSlice) -> tuple[Tensor, ...]:

@@ -33,11 +33,11 @@ from torch import Tensor
 
 from hf_diloco.algorithm.balance import Balance, measure_balance, relative_rank
 from hf_diloco.algorithm.codec import slabs
-from hf_diloco.algorithm.damping import Damping, add_momentum_
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.algorithm.orthogonalize import is_classifier, is_orthogonalized, orthogonalize_
 from hf_diloco.algorithm.step_rule import StepRule
-from hf_diloco.algorithm.whitening import whiten_
+from hf_diloco.algorithm.whitening import add_momentum_, whiten_
 from hf_diloco.core.encodings import noise_encoding_of
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import new_buffer

@@ -28,9 +28,9 @@ import numpy as np
 from torch import Tensor
 
 from hf_diloco.algorithm.balance import Balance
+from hf_diloco.algorithm.damping import UNBOOSTED_SIZE
 from hf_diloco.core.fragments import Fragment, FragmentLayout, Shape
 
-UNBOOSTED_SIZE = 0.02
 _BOOST_EXPONENT = 0.22  # fitted to DPO of an adapter at a low rate, whose margin is very sensitive to it
 FULL_MOMENTUM_STEPS = 24
 _NUM_EARLY_INTERVALS = 6

@@ -24,8 +24,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.algorithm.orthogonalize import single_thread, wide_matrices
+from hf_diloco.algorithm.step_rule import FULL_MOMENTUM_STEPS
 from hf_diloco.core.fragments import Fragment
 
 MapTasks = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
@@ -33,9 +36,25 @@ MapTasks = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
 _RIDGE = 0.2  # λ
 _SHARE_EXPONENT = 0.25
 _EMBEDDING_POWER = 0.5
+_MIN_NORM = 1e-18  # Quotients of norms above this stay within the range of fp32.
 # These sizes determine the rounding, so they must not depend on the number of threads.
 _TASK_ROWS = 256
 _TASK_COLUMNS = 512
+
+
+def add_momentum_(delta: Tensor, buffer: Tensor, rate_factor: float, num_steps: float) -> None:
+    """Update the flat ``buffer`` b, and replace the pseudogradient ``delta`` of ``num_steps`` steps with u."""
+    momentum = math.sqrt(1 - rate_factor) * min(num_steps / FULL_MOMENTUM_STEPS, 1.0)
+    length = _norm(delta)
+    decay = momentum * length / max(_norm(buffer), _MIN_NORM)
+    for step, mean in zip(slabs(delta), slabs(buffer), strict=True):
+        mean.mul_(decay).add_(step)
+        step.add_(mean * momentum)
+    delta.mul_(length / max(_norm(delta), _MIN_NORM))
+
+
+def _norm(flat: Tensor) -> float:
+    return math.sqrt(sum(map(squared_norm, slabs(flat))))
 
 
 def whiten_(step: Tensor, fragment: Fragment, damping: Damping, map_tasks: MapTasks = map) -> None:

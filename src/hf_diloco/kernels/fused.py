@@ -21,8 +21,8 @@ from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.algorithm import codec, orthogonalize
 from hf_diloco.algorithm.arithmetic import Arithmetic, exact_denormals
 from hf_diloco.algorithm.codec import BLOCK_VALUES, Encoded, Slabs
+from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS
 from hf_diloco.algorithm.merge import MergeAccumulator, Operation, PerRow, count_rows, fits_fp32
-from hf_diloco.algorithm.orthogonalize import BLOCK_ROWS
 from hf_diloco.algorithm.outer import OuterOptimizer, length_ratio
 from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import Fragment

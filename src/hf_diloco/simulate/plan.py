@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from hf_diloco.algorithm.codec import encoded_size
-from hf_diloco.algorithm.damping import may_damp, typical_width
+from hf_diloco.algorithm.damping import may_damp
+from hf_diloco.algorithm.matrix_shapes import typical_width
 from hf_diloco.algorithm.orthogonalize import is_orthogonalized
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES

@@ -21,7 +21,7 @@ import hf_diloco
 from hf_diloco import timebase
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
-from hf_diloco.algorithm.damping import typical_width
+from hf_diloco.algorithm.matrix_shapes import typical_width
 from hf_diloco.algorithm.orthogonalize import is_orthogonalized
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks

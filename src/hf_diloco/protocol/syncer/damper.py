@@ -10,8 +10,8 @@ import statistics
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from hf_diloco.algorithm.damping import Damping, may_damp, rate_factor_for, typical_width
-from hf_diloco.algorithm.orthogonalize import BLOCK_ROWS
+from hf_diloco.algorithm.damping import Damping, may_damp, rate_factor_for
+from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS, typical_width
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.syncer.member_states import Connection
