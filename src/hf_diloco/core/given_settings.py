@@ -73,4 +73,6 @@ def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
         given |= {name: values[name] for name in DEFAULTS if values[name] != implied[name]}
     reproduced = config_from_dict(given)
     fixed = [name for name in DEFAULTS if reproduced.is_automatic(name) and not config.is_automatic(name)]
+    if "outer_boost" in given_settings(config):  # Even its default value turns off damping.
+        fixed.append("outer_boost")
     return given | {name: values[name] for name in fixed}

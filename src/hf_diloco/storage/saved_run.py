@@ -463,7 +463,7 @@ class History:
                     self.gone_learners.add(event.learner_id)
                 case events.Round():
                     self.merges.append(event)
-                    self.rate_factor = event.damping.rate_factor if event.damping else 1.0
+                    self.rate_factor = event.damping.rate_factor if event.damping else self.rate_factor
                     self.started = True
                 case events.State():
                     self.states.append(event)

@@ -44,6 +44,7 @@ class _Fragment:
     size_correction: float = 0.0  # This converts its size to that of a whole interval at the script's own rate.
     num_blocks: int | None = None  # A typical matrix was split into this many. It is None without damping.
     measures: MergeMeasures | None = None
+    pace: tuple[float, float] = (0.0, 0.0)  # the interval, and the seconds of a step
     has_time: bool = True  # for damping
     wanted_factor: float | None = None
 
@@ -77,6 +78,7 @@ class Damper:
         self._level = round(math.log(rate_factor, _LEVEL))
         self._fragments = [_Fragment() for _ in range(config.num_fragments)]
         self._is_allowed = True
+        self._has_time = True
         self._width = self._max_blocks = 1
 
     def introduce(self, hello: Hello) -> None:
@@ -91,13 +93,13 @@ class Damper:
 
     @property
     def wanted_factor(self) -> float:
-        """The rate factor that suits the size of the updates, however many learners are working."""
+        """The rate factor that suits the size of the updates, whatever the learners and the time allow."""
         return round(math.pow(_LEVEL, self._level), 3)
 
     @property
     def rate_factor(self) -> float:
         """The factor by which the learners should multiply their learning rate now."""
-        if not self._level:
+        if not (self._level and self._has_time):
             return 1.0
         return max(self.wanted_factor, round(1 / math.sqrt(self._members.work.num_learners), 3))
 
@@ -112,13 +114,12 @@ class Damper:
         fragment.num_steps, fragment.sum_of_factors = 0, 0.0
         # Like a random walk, an update grows with the square root of its steps.
         fragment.size_correction = math.sqrt(interval / num_steps) / mean_factor if num_steps else 0.0
-        num_blocks = self._num_blocks(fragment, interval, step_seconds)
-        fragment.has_time = num_blocks <= self._max_blocks
+        fragment.pace = interval, step_seconds
         if round(math.log(mean_factor, _LEVEL)) == 0:
             fragment.num_blocks = None
             return None
         has_deadline = any(member.connection is Connection.LEAVING for member in self._members.values())
-        fragment.num_blocks = num_blocks if fragment.has_time and not has_deadline else self._max_blocks
+        fragment.num_blocks = self._max_blocks if has_deadline else self._num_blocks(fragment)
         return Damping(round(mean_factor, 3), math.ceil(self._width / fragment.num_blocks))
 
     def end_merge(self, index: int, outer_step: int, measures: MergeMeasures) -> None:
@@ -128,11 +129,13 @@ class Damper:
         if not self._is_allowed or measures.size is None or not fragment.size_correction:
             return
         self._count_steps(outer_step)
-        fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction) if fragment.has_time else 1.0
+        fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction)
         factors = [one.wanted_factor or self.wanted_factor for one in self._fragments]
         level = math.log(statistics.median(factors), _LEVEL)
         if abs(level - self._level) > (_HYSTERESIS if self._level else _FIRST_LEVEL):
             self._level = round(level)
+        fragment.has_time = self._leaves_time(fragment, measures)
+        self._has_time = statistics.median_high(one.has_time for one in self._fragments)
 
     def _count_steps(self, outer_step: int) -> None:
         num_steps, factor = max(outer_step - self._counted_until, 0), self.rate_factor
@@ -141,13 +144,21 @@ class Damper:
             fragment.num_steps += num_steps
             fragment.sum_of_factors += num_steps * factor
 
-    def _num_blocks(self, fragment: _Fragment, interval: float, step_seconds: float) -> int:
-        """Return the number of blocks that fits the time, or more than ``_max_blocks`` if none does."""
+    def _leaves_time(self, fragment: _Fragment, measures: MergeMeasures) -> bool:
+        """Return whether the syncer can afford damping, judging by a merge that has just ended."""
+        budget = merge_budget_seconds(self._config, *fragment.pace, measures.update_seconds)
+        if fragment.num_blocks is None:
+            return COST_RATIO * measures.merge_seconds <= budget
+        # It ends only if the smallest blocks exceed all the spare time, so that it does not switch back and forth.
+        return fragment.num_blocks < self._max_blocks or measures.merge_seconds <= budget / _USABLE_SHARE
+
+    def _num_blocks(self, fragment: _Fragment) -> int:
+        """Return the number of blocks for a typical matrix, given how long the fragment's previous merge took."""
         if fragment.measures is None:
             return self._max_blocks
-        _, seconds, update_seconds = fragment.measures
-        budget = merge_budget_seconds(self._config, interval, step_seconds, update_seconds)
-        if budget <= 0 or (fragment.num_blocks is None and COST_RATIO * seconds > budget):
-            return self._max_blocks + 1
+        budget = merge_budget_seconds(self._config, *fragment.pace, fragment.measures.update_seconds)
         # A part of each merge does not depend on the blocks, so it takes a few merges to reach the best number.
-        return max(math.ceil((fragment.num_blocks or self._max_blocks) * seconds / budget), 1)
+        whole_seconds = (fragment.num_blocks or self._max_blocks) * fragment.measures.merge_seconds
+        if whole_seconds >= self._max_blocks * budget:
+            return self._max_blocks
+        return max(math.ceil(whole_seconds / budget), 1)

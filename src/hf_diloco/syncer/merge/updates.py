@@ -133,6 +133,7 @@ class Updates:
         self._arrived: sm.UpdateArrived | None = None  # the update that is being handled
         self._collected: dict[ms.RoundId, _Collected] = {}
         self._merging: dict[ms.RoundId, MergeRound] = {}
+        self._has_damped = False
 
     @property
     def is_merging(self) -> bool:
@@ -224,6 +225,10 @@ class Updates:
     def merge(self, action: MergeRound) -> list[events.Round]:
         """Start a merge and return any merges that have completed, as :meth:`poll` does."""
         self._compare(action.round)
+        if action.damping and not self._has_damped:
+            self._has_damped = True
+            text = "[syncer · step %d] Damping the large updates: learners lower their rate, and merges make up for it."
+            logger.info(text, self._outer_step())
         self._merging[action.round] = action
         index = action.fragment_index
         self._collected.setdefault(action.round, _Collected(index))  # the final rounding has no updates
