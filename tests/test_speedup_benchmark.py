@@ -65,9 +65,7 @@ def test_plan_shows_the_range_of_the_stored_results(load):
         of_larger[row_of_plan(jobs[name], outcome)].append(round(efficiency, 2))
 
     measured = tuple(
-        row._replace(
-            lowest=min(of_tiny[row] + of_larger[row]), highest=min(max(of_tiny[row]), max(of_larger[row], default=1))
-        )
+        row._replace(lowest=min(of_tiny[row] + of_larger[row]), highest=max(of_larger[row] or of_tiny[row]))
         for row in MEASURED_EFFICIENCIES
     )
     assert measured == MEASURED_EFFICIENCIES

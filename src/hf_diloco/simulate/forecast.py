@@ -27,14 +27,14 @@ class Efficiencies(NamedTuple):
     max_learners: int
     min_merges: int  # of each fragment
     lowest: float  # of all these runs
-    highest: float  # that both the tiny models and, if it is among them, the larger model have reached
+    highest: float  # of the largest model among them, which is the most like a user's
 
 
 # A job belongs to the first row that admits it. The runs are those of speedup.py and larger_model.py in
 # benchmarks/quality, with which tests/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.88),
-    Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.63),
+    Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.84),
     Efficiencies(max_learners=16, min_merges=45, lowest=0.44, highest=0.71),
 )
 
