@@ -46,6 +46,8 @@ def test_docs_match_the_recorded_results(quality):
     larger = importlib.import_module("larger_model")
     tables = quality.tables(quality.Results(quality.RESULTS)) | importlib.import_module("families").stored_tables()
     tables["larger_model"] = larger.table(larger.stored_runs(larger.Records(larger.RESULTS)))
+    second = importlib.import_module("second_model")
+    tables["second_model"] = second.stored_table(larger.Records(second.RESULTS))
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read("docs/quality.md")))
     assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
@@ -57,9 +59,10 @@ def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(quality)
     for name, label in larger.LABELS.items():
         assert f"{label}: {losses[name]:.3f}" in read("docs/larger-model.svg")
     for name in larger.FLEETS:
-        assert f"{100 * (losses[name] / losses['alone'] - 1):.1f} % higher" in read("README.md")
+        change = 100 * (losses[name] / losses["alone"] - 1)
+        assert f"{abs(change):.1f} % {'higher' if change > 0 else 'lower'}" in read("README.md")
         speedup = records["alone"].seconds_until(losses[name]) / records[name].outcome.seconds
-        assert f"a speedup of at most {speedup:.1f}." in read("README.md")
+        assert f"a speedup of {'at most ' if change > 0 else ''}{speedup:.1f}." in read("README.md")
         assert f"{speedup:.1f} times as fast" in read("docs/larger-model.svg")
     assert f"{100 * math.expm1(losses['home'] - losses['alone']):.0f} % in perplexity" in read("README.md")
 

@@ -4,7 +4,7 @@ Transformers' GPT-NeoX has 1.1 M parameters, a width of 128 and a context of 128
 PyTorch's sources, with a warm-up of 5 %. The rate is the best for one machine, on another seed and a tenth of the
 steps. The four homes train once with the defaults, and once with the merge rule of release 0.11.
 
-    python benchmarks/quality/second_model.py          # trains what is missing, and prints the table
+    python benchmarks/quality/second_model.py          # trains what is missing, and prints the manual's table
     python benchmarks/quality/second_model.py home
 
 A run takes about ten minutes of one core. Needs gcc and dict-gcide.

@@ -24,7 +24,7 @@ TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
 CURVE_COLORS = {"alone": "#768390", "spot": "#14b8a6", "home": "#f59e0b"}
 MAX_PERCENT = 105
-SHOWN_LOSSES = (2.75, 4.25)  # The first losses are left out, so that the final ones can be told apart.
+SHOWN_LOSSES = (2.7, 4.25)  # The first losses are left out, so that the final ones can be told apart.
 
 
 def retained_work(result: Result) -> list[list[float]]:
@@ -69,11 +69,12 @@ def draw_race(results: list[Result]) -> plt.Figure:
 
 
 def draw_equal_loss(axis: plt.Axes, fleet: larger_model.Record, alone: larger_model.Record, color: str) -> None:
-    """Connect the end of a fleet's run with the point at which one machine has the same loss."""
+    """Connect the end of a fleet's run with the point at which one machine has the same loss, or else ends."""
     loss = fleet.outcome.loss
     hours, hours_alone = fleet.outcome.seconds / 3600, alone.seconds_until(loss) / 3600
-    axis.plot([hours, hours_alone], [loss, loss], ":o", markevery=[-1], markersize=5, fillstyle="none", color=color)
-    text = f"same loss, {hours_alone / hours:.1f} times as fast"
+    style = ":o" if loss >= alone.outcome.loss else ":"
+    axis.plot([hours, hours_alone], [loss, loss], style, markevery=[-1], markersize=5, fillstyle="none", color=color)
+    text = f"{'same' if loss >= alone.outcome.loss else 'lower'} loss, {hours_alone / hours:.1f} times as fast"
     middle = (hours + hours_alone) / 2, loss
     axis.annotate(text, middle, xytext=(0, -11), textcoords="offset points", ha="center", color=color, fontsize=9)
 
