@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from hf_diloco.algorithm.orthogonalize import BLOCK_ROWS as SIDE
+from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS as SIDE
 from hf_diloco.kernels.compiler import F32, Array, Builder, Kernel, Value, Variable
 
 _LANES = 8
