@@ -6,7 +6,7 @@
 At a low learning rate, progress is limited by the length of the steps. Adam on the combined batch would gain more from
 its lower noise than the merge does, and the boost supplies the difference. At a high rate, the learners' own steps
 already overshoot, and a boost would only add noise. Weak directions get the whole boost, and dominant ones √B.
-Updates that are too large for any boost are damped instead (see damping.py).
+Updates far above a size of 0.02 may be damped instead (see damping.py).
 
 Momentum averages out the noise of successive merges, but it also delays them. The inner optimizer already averages
 over 10 to 20 steps, so merges that are closer together get less of it. The direction of the updates turns quickly
