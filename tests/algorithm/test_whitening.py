@@ -52,7 +52,7 @@ def test_smaller_blocks_take_shorter_steps():
 
 
 def test_embeddings_experts_convolutions_and_vectors():
-    assert_close(whitened(skewed(90, 40), name="embed_tokens.weight"), by_svd(skewed(90, 40), gain=2**1.5))
+    assert_close(whitened(skewed(90, 40), name="embed_tokens.weight"), by_svd(skewed(90, 40)))
     assert_close(whitened(skewed(3, 20, 30)), torch.stack([by_svd(expert) for expert in skewed(3, 20, 30)]))
     assert_close(whitened(skewed(8, 4, 3, 3)).flatten(1), by_svd(skewed(8, 4, 3, 3).flatten(1)))
     assert torch.equal(whitened(skewed(50)), skewed(50))

@@ -7,7 +7,7 @@ Each matrix is split along its shorter side into blocks Y. With the rate factor 
 A direction of average strength is multiplied by g. A dominant one is multiplied by c, which gives it about the plain
 mean of the learners' updates. λ limits the gain of the weakest directions, which hold the rounding noise.
 
-    g = c^-p        p = (rows of a block / rows of the matrix)^(1/4), plus 1/2 for an embedding
+    g = c^-p        p = (rows of a block / rows of the matrix)^(1/4)
 
 A whole matrix thus makes up for the lower rate. Smaller blocks take shorter steps, because they separate the dominant
 directions less well. The result resembles that of orthogonalize.py, but needs no eigendecomposition, which would take
@@ -35,7 +35,6 @@ MapTasks = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
 
 _RIDGE = 0.2  # λ
 _SHARE_EXPONENT = 0.25
-_EMBEDDING_POWER = 0.5
 _MIN_NORM = 1e-18  # Quotients of norms above this stay within the range of fp32.
 # These sizes determine the rounding, so they must not depend on the number of threads.
 _TASK_ROWS = 256
@@ -66,7 +65,7 @@ def whiten_(step: Tensor, fragment: Fragment, damping: Damping, map_tasks: MapTa
         for part in fragment.slices:
             for matrix in wide_matrices(step, part):
                 num_blocks = math.ceil(len(matrix) / damping.block_rows)
-                power = num_blocks**-_SHARE_EXPONENT + (_EMBEDDING_POWER if part.is_embedding else 0.0)
+                power = num_blocks**-_SHARE_EXPONENT
                 batches = _batches(matrix, math.ceil(len(matrix) / num_blocks))
                 _whiten_blocks_(batches, damping.rate_factor, damping.rate_factor**-power, map_tasks)
 

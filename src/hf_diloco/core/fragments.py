@@ -19,7 +19,7 @@ from hf_diloco.errors import ConfigError, NoTrainableParametersError, Setting
 
 Shape = tuple[int, ...]
 
-# The module names that Transformers and PEFT use.
+# The module names that Transformers and PEFT use. The default merge rule does not depend on them.
 _EMBEDDING = re.compile(r"(^|\.)(\w*(embed\w*|_emb)|emb|wte|wpe|shared|lm_head)(\.modules_to_save\.\w+)?(\.weight)?$")
 
 
