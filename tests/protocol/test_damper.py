@@ -14,10 +14,11 @@ pytestmark = pytest.mark.fast
 
 def pattern(durations, rate_factor=1.0, size=0.1):
     """Merge one fragment with a budget of 1 s, and return a D for each damped merge."""
-    members = SimpleNamespace(work=SimpleNamespace(num_learners=4), values=list)
+    member = SimpleNamespace()
+    members = SimpleNamespace(work=SimpleNamespace(num_learners=4), values=list, connected=lambda: [member])
     damper = Damper(SyncerConfig(num_fragments=1), members, 0, rate_factor)
     shapes, step = [("weight", (64, 64))], StepSpec(is_scalable=True)
-    damper.introduce(SimpleNamespace(shapes=shapes, step=step, stands_for=0, training=None, adapters=()))
+    damper.introduce(member, SimpleNamespace(shapes=shapes, step=step, stands_for=0, training=None, adapters=()))
     marks = ""
     for number, seconds in enumerate(durations, 1):
         damping = damper.begin_merge(0, 24 * number, interval=24, step_seconds=1.0)

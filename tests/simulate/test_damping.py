@@ -1,6 +1,7 @@
 """Tests when a run damps its learners' rate, and how much of the syncer's time it spends on whitening."""
 
 import math
+from dataclasses import replace
 
 import pytest
 import torch
@@ -131,6 +132,16 @@ def test_last_learner_returns_to_its_own_rate():
 def test_stored_runs_explicit_settings_and_other_models_are_not_damped(options):
     run = Run(LARGE, num_learners=2, **options).finished()
     assert (set(run.factors), run.block_rows) == ({1}, [])
+
+
+def test_learner_with_another_optimizer_suspends_damping_only_while_it_is_connected():
+    run = Run(LARGE, num_learners=3)
+    run.run(until=18)
+    run._hello = replace(run._hello, step=StepSpec())
+    run.crash(2, away_seconds=1)
+    run.at(40, lambda: run.crash(2, away_seconds=1000))
+    run.run(until=NUM_STEPS)
+    assert (run.factors[16], set(run.factors[25:39]), run.factors[-1]) == (0.577, {1}, 0.707)
 
 
 def test_matrix_that_is_wider_than_one_block_is_damped():

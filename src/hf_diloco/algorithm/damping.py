@@ -39,11 +39,14 @@ class Damping(NamedTuple):
     block_rows: int  # Matrices are whitened in blocks of at most this many rows.
 
 
-def may_damp(config: SyncerConfig, width: int, *, has_adapter: bool) -> bool:
-    """Return whether a run's settings and model allow damping. Adapters and narrow matrices have little to whiten."""
+def may_damp(config: SyncerConfig, width: int, *, has_adapter: bool, uses_muon: bool) -> bool:
+    """Return whether a run's settings, model and optimizer allow damping.
+
+    Adapters and narrow matrices have little to whiten, and the updates of Muon are white already.
+    """
     is_default_rule = config.revision >= _FIRST_REVISION and config.merge == "rms" and config.on_arrival == "carry"
     has_explicit_step = bool(given_settings(config).keys() & {"outer_lr", "outer_momentum", "outer_boost"})
-    return is_default_rule and not has_explicit_step and not has_adapter and width > BLOCK_ROWS
+    return is_default_rule and not (has_explicit_step or has_adapter or uses_muon) and width > BLOCK_ROWS
 
 
 def rate_factor_for(size: float) -> float:

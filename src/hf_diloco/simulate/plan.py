@@ -336,8 +336,9 @@ class Needs:
         width, cpu = typical_width(self.layout.shapes.values()), site.syncer_cpu
         if width == 1:  # The model was given as a number of parameters.
             width = round(llama_width(self.layout.num_parameters))
-        suits_learners = self.num_learners > 1 and not (self._training and self._training.uses_muon)
-        if cpu is None or not (suits_learners and may_damp(self.config, width, has_adapter=self._is_adapter)):
+        uses_muon = bool(self._training and self._training.uses_muon)
+        is_allowed = may_damp(self.config, width, has_adapter=self._is_adapter, uses_muon=uses_muon)
+        if cpu is None or self.num_learners == 1 or not is_allowed:
             return None
         size = self.layout.num_parameters / self._num_fragments
         cost = cpu.cost(self.upload_format, orthogonalizes=True)

@@ -15,7 +15,7 @@ from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS, typical_width
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.protocol.syncer.members import Members
+from hf_diloco.protocol.syncer.members import Member, Members
 
 # Each change of the factor costs a message to every learner, so it only takes the powers of this number.
 _LEVEL = 2**-0.25
@@ -77,18 +77,17 @@ class Damper:
         self._counted_until = outer_step
         self._level = round(math.log(rate_factor, _LEVEL))
         self._fragments = [_Fragment() for _ in range(config.num_fragments)]
-        self._is_allowed = True
         self._has_time = True
         self._width = self._max_blocks = 1
 
-    def introduce(self, hello: Hello) -> None:
+    def introduce(self, member: Member, hello: Hello) -> None:
         """Take note of the model and the optimizer of a learner that joins."""
         self._width = typical_width(shape for _, shape in hello.shapes)
         self._max_blocks = math.ceil(real_width(hello) / BLOCK_ROWS)
-        # The updates of Muon are white already, and other optimizers may not follow the learning rate.
-        uses_adam = hello.step.is_scalable and not (hello.training and hello.training.uses_muon)
-        if not (uses_adam and may_damp(self._config, self._width, has_adapter=bool(hello.adapters))):
-            self._is_allowed = False
+        uses_muon = bool(hello.training and hello.training.uses_muon)
+        is_allowed = may_damp(self._config, self._width, has_adapter=bool(hello.adapters), uses_muon=uses_muon)
+        member.may_damp = is_allowed and hello.step.is_scalable  # Other optimizers may not follow the learning rate.
+        if not member.may_damp:
             self._level = 0
 
     @property
@@ -105,8 +104,6 @@ class Damper:
 
     def begin_merge(self, index: int, outer_step: int, interval: float, step_seconds: float) -> Damping | None:
         """Return the choices for a merge of fragment ``index``, or None if its learners trained at their own rate."""
-        if not self._is_allowed:
-            return None
         self._count_steps(outer_step)
         fragment = self._fragments[index]
         num_steps = fragment.num_steps
@@ -126,7 +123,7 @@ class Damper:
         """Adapt the rate factor to a merge that is complete."""
         fragment = self._fragments[index]
         fragment.measures = None if measures.size is None else measures
-        if not self._is_allowed or measures.size is None or not fragment.size_correction:
+        if not self._suits_learners() or measures.size is None or not fragment.size_correction:
             return
         self._count_steps(outer_step)
         fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction)
@@ -136,6 +133,10 @@ class Damper:
             self._level = round(level)
         fragment.has_time = self._leaves_time(fragment, measures)
         self._has_time = statistics.median_high(one.has_time for one in self._fragments)
+
+    def _suits_learners(self) -> bool:
+        connected = self._members.connected()
+        return bool(connected) and all(member.may_damp for member in connected)
 
     def _count_steps(self, outer_step: int) -> None:
         num_steps, factor = max(outer_step - self._counted_until, 0), self.rate_factor

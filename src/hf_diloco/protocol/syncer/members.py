@@ -122,6 +122,7 @@ class Member:
     applied_at: float = 0.0  # when it last acknowledged a global update
     last_applied: int | None = None  # the fragment of that update, on its present connection
     apply_lag_steps: int = 0  # see Hello
+    may_damp: bool = False  # see damper.py
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
     throughput: Throughput = field(default_factory=Throughput)

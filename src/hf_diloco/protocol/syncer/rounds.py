@@ -376,7 +376,7 @@ class Rounds:
         for fragment_index in range(len(self.current)):
             self._publisher.set_reachable(member, [fragment_index], fragment_index not in self._remote_fragments)
         self.supplier.introduce(learner_id, hello)
-        self.damper.introduce(hello)
+        self.damper.introduce(member, hello)
         self._standings.record_hello(member, now)
         self._crashes.record_hello(member)
         member.apply_lag_steps = hello.apply_lag_steps
