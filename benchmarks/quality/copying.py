@@ -5,6 +5,7 @@ suddenly, so a run that does so late can end far behind.
 
     python benchmarks/quality/copying.py home
     python benchmarks/quality/copying.py home --rate-factor 0.5 --revision 2    # without damping
+    python benchmarks/quality/copying.py home --second-model --uncompressed
 
 This evaluates the models that larger_model.py has kept. If there are none, it trains the run first, which takes about
 an hour of one core. Needs gcc and dict-gcide.
@@ -17,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import larger_model
+import second_model
 import torch
 from family_models import long_sequences
 from quality_runs import use_one_thread
@@ -49,14 +51,23 @@ def main() -> None:
     parser.add_argument("run", choices=larger_model.LABELS)
     parser.add_argument("--rate-factor", type=float, default=1.0, help="multiplies the recipe's learning rate")
     parser.add_argument("--revision", type=int, help="of the arithmetic; 2 is that of release 0.11")
-    parser.add_argument("--results", type=Path, default=larger_model.RESULTS)
-    parser.add_argument("--steps", type=int, default=larger_model.NUM_STEPS)
+    parser.add_argument("--uncompressed", action="store_true", help="send bf16, at the interval of the homes")
+    parser.add_argument("--second-model", action="store_true", help="use the quicker model of second_model.py")
+    parser.add_argument("--results", type=Path)
+    parser.add_argument("--steps", type=int)
     options = parser.parse_args()
+    if options.second_model and options.run == "spot":
+        parser.error("The second model has no run on spot machines.")
     use_one_thread()
-    records = larger_model.Records(options.results)
-    runs = larger_model.runs(records, options.steps)
-    recipe = replace(runs["alone"], lr=runs["alone"].lr * options.rate_factor)
-    run = recipe if options.run == "alone" else replace(runs[options.run], recipe=recipe, revision=options.revision)
+    benchmark = second_model if options.second_model else larger_model
+    records = larger_model.Records(options.results or benchmark.RESULTS)
+    runs = benchmark.runs(records)
+    lr = runs["alone"].lr * options.rate_factor
+    run = recipe = replace(runs["alone"], lr=lr, num_steps=options.steps or benchmark.NUM_STEPS)
+    if options.run != "alone":
+        run = replace(runs[options.run], recipe=recipe, revision=options.revision)
+        if options.uncompressed:
+            run = replace(run, wire_format="bf16", links="home for bf16")
     models = larger_model.models_of(run, larger_model.SEED)
     if not (models.exists() and records.stored(run, larger_model.SEED)):
         records.train(run, larger_model.SEED)

@@ -31,6 +31,8 @@ LINKS = {
     "fast": Speed(**_STEP, link_seconds=0.01, bytes_per_second=10e9 / 8),
     "regions": Speed(**_STEP, link_seconds=0.02, bytes_per_second=200e6 / 8),
     "home": Speed(**_STEP, link_seconds=0.02, bytes_per_second=100e6 / 8, upload_bytes_per_second=20e6 / 8),
+    # An update in bf16 takes as long here as one in int2 does at home.
+    "home for bf16": Speed(**_STEP, link_seconds=0.02, bytes_per_second=375e6 / 8, upload_bytes_per_second=142e6 / 8),
 }
 # Failures are generated for this many times the time of one machine.
 _HORIZON = 10
