@@ -4,8 +4,8 @@
     PYTHONPATH=/path/to/checkout/src python benchmarks/quality/real_traffic.py --only-default    # another release
 
 Two learners train all 82 M weights of distilgpt2 with the callback, `accelerate launch`, RPC and the compiled kernels.
-One is killed halfway, and replaced by a process with an empty directory. Prints the held-out loss and the traffic of
-each run, and exits with 1 if the default raises the loss by more than 0.5 %.
+One is killed halfway, and replaced by a process with an empty directory. Prints the held-out loss, the traffic, the time
+and the syncer's cost for each run, and exits with 1 if the default raises the loss by more than 0.5 %.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ import torch
 from huggingface_hub import snapshot_download
 from replacements import Fleet, documents
 from tokenizers import Tokenizer
+
+from hf_diloco.storage.tape import read_events
 
 MODEL = "distilbert/distilgpt2"
 _BLOCK_SIZE = 32
@@ -55,9 +57,11 @@ def main() -> int:
             started_at = time.monotonic()
             losses[wire_format] = fleet.train(kills=[(1,)], syncer_flags=["--wire-format", wire_format])
             status = json.loads((directory / "syncer" / "run" / "status.json").read_text())
+            events = read_events(directory / "syncer" / "run" / "tape.jsonl")
+            num_damped = sum(bool(getattr(event, "damping", None)) for event in events)
             print(
                 f"{wire_format}: loss {losses[wire_format]:.4f}, {status['bytes_received'] / 1e9:.2f} GB up and "
-                f"{status['bytes_sent'] / 1e9:.2f} GB down in {status['merges']} merges, "
+                f"{status['bytes_sent'] / 1e9:.2f} GB down in {status['merges']} merges ({num_damped} damped), "
                 f"{time.monotonic() - started_at:.0f} s. The syncer used {fleet.syncer_cpu_seconds:.0f} s of CPU "
                 f"and {fleet.syncer_peak_bytes / 1e9:.2f} GB.",
                 flush=True,
