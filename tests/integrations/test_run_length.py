@@ -19,6 +19,7 @@ from hf_diloco.integrations.shared.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.protocol.length import Tokens
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.damper import Damper
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.shortfall import find_shortfall, num_make_up_steps
@@ -217,6 +218,15 @@ def test_schedule_is_fitted_to_total_tokens(run, max_steps):
     assert rates[2:] == pytest.approx([5e-4 * (1 - step / 20) for step in range(2, 20)], abs=5e-4 / max_steps)
     status = run.syncer.status()
     assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
+
+
+def test_status_shows_the_damped_rate_and_the_script_logs_its_own(run, monkeypatch):
+    monkeypatch.setattr(Damper, "rate_factor", 0.5)
+    run = run(total_steps=4)
+    trainer = learner(run, 0, table(200), max_steps=4, logging_steps=1, lr_scheduler_type="constant")
+    run.train(trainer)
+    assert [entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry] == [1e-3] * 4
+    assert run.syncer.status()["learners"][0]["learning_rate"] == 5e-4
 
 
 def test_learner_takes_no_step_in_a_run_that_has_all_its_tokens(run, monkeypatch):

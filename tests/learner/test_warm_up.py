@@ -112,6 +112,34 @@ def test_warm_up_combines_with_the_rate_factor_of_the_run():
     assert (optimizer.param_groups[0]["lr"], scaling.learning_rate) == (1.0, 0.5)
 
 
+@pytest.mark.parametrize("register", ["register_step_pre_hook", "register_step_post_hook"])
+@pytest.mark.parametrize("is_registered_first", [True, False])
+def test_hook_that_changes_the_rate_does_not_notice_damping(register, is_registered_first):
+    def train(factor):
+        weight = torch.zeros(1, requires_grad=True)
+        weight.grad = torch.zeros(1)
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        (group,), seen = optimizer.param_groups, []
+
+        def decay(*_):
+            seen.append(group["lr"])
+            group["lr"] /= 4
+
+        scaling = StepScaling(optimizer)
+        set_up = [lambda: getattr(optimizer, register)(decay), lambda: scaling.begin(1.0)]
+        for call in set_up if is_registered_first else reversed(set_up):
+            call()
+        optimizer.step()
+        weight.grad += 1
+        scaling.schedule = Schedule(rate_factor=factor, damping_factor=factor)
+        optimizer.step()
+        optimizer.step()
+        return seen, weight.item() / factor
+
+    assert train(0.5) == train(1.0)
+    assert train(0.5)[0] == [1, 1 / 4, 1 / 16]
+
+
 class Subclass(torch.optim.SGD):
     def step(self, closure=None):
         return super().step(closure)
@@ -126,20 +154,21 @@ class Delegating(torch.optim.Optimizer):
         self.inner.step()
 
 
-def halved(kind, **options):
+def halved(kind, damping_factor=1.0, **options):
     weight = torch.zeros(1, requires_grad=True)
     weight.grad = torch.ones(1)
     torch.optim.SGD([weight])  # makes PyTorch run the hooks in the base class too
     optimizer = kind([weight], **options)
     scaling = StepScaling(optimizer)
     scaling.begin(1.0)
-    scaling.schedule = Schedule(rate_factor=0.5)
+    scaling.schedule = Schedule(rate_factor=0.5, damping_factor=damping_factor)
     return weight, optimizer
 
 
-@pytest.mark.parametrize("kind", [Subclass, Delegating])
-def test_step_of_custom_optimizer_is_scaled_once(kind):
-    weight, optimizer = halved(kind, lr=1.0)
+@pytest.mark.parametrize("kind", [torch.optim.SGD, Subclass, Delegating])
+@pytest.mark.parametrize("damping_factor", [1.0, 0.707, 0.5])
+def test_step_of_custom_optimizer_is_scaled_once(kind, damping_factor):
+    weight, optimizer = halved(kind, damping_factor, lr=1.0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0)
     num_steps = warm_up(optimizer)
     for _ in range(2):

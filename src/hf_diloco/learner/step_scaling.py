@@ -21,7 +21,7 @@ class StepScaling:
     """Adapts the learning rate, the weight decay and the momentum to :attr:`schedule`.
 
     They are only scaled inside ``optimizer.step``. Schedulers and checkpoints keep the script's values, so a learner
-    that resumes does not apply a factor twice.
+    that resumes does not apply a factor twice. Damping is also hidden from the script's own step hooks.
 
     Attributes:
         schedule: The latest schedule from the syncer, advanced by the steps since.
@@ -46,6 +46,7 @@ class StepScaling:
         self._hooks.callback(restore_rates, optimizer)  # the last step may have raised an exception
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
         self._hooks.callback(around_steps(optimizer, before=self._scale_rates, after=lambda: restore_rates(optimizer)))
+        self._hooks.callback(around_steps(optimizer, before=self._damp, after=self._undamp, is_innermost=True))
         momentum = MomentumScaling(optimizer)
         self._hooks.callback(momentum.restore)
         self._hooks.callback(
@@ -57,11 +58,19 @@ class StepScaling:
         self._hooks.close()
 
     def _scale_rates(self) -> None:
-        if (factor := self.schedule.rate_factor * self._limit_factor()) != 1:
+        if (factor := self.schedule.undamped_factor * self._limit_factor()) != 1:
             change_rates(self._optimizer, lambda rate: rate * factor)
             self._warn_of_own_rates(factor)
         scheduled = largest_rate(self._optimizer)
-        self.learning_rate = None if scheduled is None else scheduled * factor
+        self.learning_rate = None if scheduled is None else scheduled * factor * self.schedule.damping_factor
+
+    def _damp(self) -> None:
+        if (factor := self.schedule.damping_factor) != 1:
+            change_rates(self._optimizer, lambda rate: rate * factor)
+
+    def _undamp(self) -> None:
+        if self.schedule.damping_factor != 1:
+            restore_rates(self._optimizer)
 
     def _limit_factor(self) -> float:
         rate = largest_rate(self._optimizer)

@@ -105,12 +105,13 @@ def restore_rates(optimizer: Any) -> None:
 
 
 def around_steps(
-    optimizer: Any, *, before: Callable[[], None] = lambda: None, after: Callable[[], None]
+    optimizer: Any, *, before: Callable[[], None] = lambda: None, after: Callable[[], None], is_innermost: bool = False
 ) -> Callable[[], None]:
     """Register callbacks that run before and after every optimizer step, and return a function that removes them.
 
     The callbacks also run for skipped steps. If an optimizer does not support hooks, its ``step`` is wrapped instead.
     That applies to DeepSpeed ZeRO, and to subclasses that delegate to other optimizers without calling the constructor.
+    With ``is_innermost``, no other hook runs between the callbacks, except in the first step after it was added.
     """
     calls: list[Callable[[], None]] = [before, after]
     next_index = 0
@@ -122,8 +123,11 @@ def around_steps(
             calls[index]()
 
     if _supports_hooks(optimizer):
-        optimizer.register_step_pre_hook(lambda *_: call(0))
-        optimizer.register_step_post_hook(lambda *_: call(1))
+        pre_hook = optimizer.register_step_pre_hook(lambda *_: call(0))
+        post_hook = optimizer.register_step_post_hook(lambda *_: call(1))
+        if is_innermost:  # PyTorch has no argument for the order of these hooks.
+            post_hook.hooks_dict_ref().move_to_end(post_hook.id, last=False)
+            optimizer.register_step_post_hook(lambda *_: pre_hook.hooks_dict_ref().move_to_end(pre_hook.id))
     else:
         step = optimizer.step
 

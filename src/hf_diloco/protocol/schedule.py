@@ -76,6 +76,12 @@ class Schedule(NamedTuple):
     surplus_steps: float = 0.0  # The examples of this many steps of the recipe are trained beyond `progress`.
     # This limits a rate that the script sets itself. See learner/script_rate.py.
     rate_limit: float = NO_RATE_LIMIT
+    damping_factor: float = 1.0  # This is the part of `rate_factor` that the syncer makes up for.
+
+    @property
+    def undamped_factor(self) -> float:
+        """The part of ``rate_factor`` that a script sees. Damping would compound if a script reused its rate."""
+        return self.rate_factor / self.damping_factor
 
     def mean_part(self, count: int) -> float:
         """Return how many of the batches or examples of its script's step the learner trains on average."""

@@ -417,7 +417,7 @@ class TrainerAdapter:
             self._session.loss.put_logged(logs.get("loss"))
             added = member.learner.metrics()
             if logs.get("learning_rate"):
-                added["learning_rate"] = logs["learning_rate"] * member.learner.schedule.rate_factor
+                added["learning_rate"] = logs["learning_rate"] * member.learner.schedule.undamped_factor
             if "train_loss" in logs and self._session.num_skipped and not hasattr(self.trainer, "_initial_global_step"):
                 # Older versions of Trainer divide the sum of the losses by all of `global_step`.
                 num_steps = state.global_step - self._session.num_skipped

@@ -146,6 +146,7 @@ class Schedules:
         num_learners = (
             self._members.work.num_learners if config.is_automatic("expected_learners") else config.expected_learners
         )
+        damping_factor = self._damper.rate_factor if self._damper else 1.0
         wanted = adaptation._replace(
             progress=run.progress,
             progress_per_step=run.progress_per_step,
@@ -154,7 +155,8 @@ class Schedules:
             recipe_steps=run.recipe_steps,
             surplus_steps=run.surplus_steps,
             rate_limit=self.rate_limit.value,
-            rate_factor=adaptation.rate_factor * config.lr_scale * (self._damper.rate_factor if self._damper else 1.0),
+            rate_factor=adaptation.rate_factor * config.lr_scale * damping_factor,
+            damping_factor=damping_factor,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_clipped_together(config, num_learners),
             keeps_gradient_norm=float(config.merge == "rms" and num_learners > 1),
