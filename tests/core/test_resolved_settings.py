@@ -85,6 +85,16 @@ def test_presets_copies_and_resumes_can_fix_a_setting(name, resume):
     assert not any(config.is_automatic(name) for config in configs)
 
 
+@pytest.mark.parametrize(
+    "copy",
+    [replace, deepcopy, lambda one: pickle.loads(pickle.dumps(one)), lambda one: config_from_dict(config_to_dict(one))],
+)
+def test_copy_has_an_explicit_boost_only_if_one_was_passed(copy):
+    assert given_settings(replace(copy(DEFAULT))) == {}
+    assert given_settings(replace(copy(DEFAULT), outer_boost=1.0)) == {"outer_boost": 1.0}
+    assert given_settings(replace(copy(SyncerConfig(outer_boost=1.0)))) == {"outer_boost": 1.0}
+
+
 def test_argument_parser_leaves_omitted_settings_automatic():
     assert HfArgumentParser(SyncerConfig).parse_args_into_dataclasses([], look_for_args_file=False) == (DEFAULT,)
 

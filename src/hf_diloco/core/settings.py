@@ -300,6 +300,8 @@ class SyncerConfig:
         if "_origin" in state:
             # A config that a release up to 0.10 has pickled equals one that is created with the same arguments.
             state["_origin"].setdefault(REVISION, _Choice(_NEWEST_REVISION, _Source.DERIVED))
+            # Pickle does not keep the identity of a float, on which `_replace` relies.
+            vars(self)["outer_boost"] = state["_origin"]["outer_boost"].value
 
     def _validate(self) -> None:
         require_types(self)
@@ -446,8 +448,10 @@ def _replace(origin: dict[str, _Choice], arguments: Mapping[str, Any]) -> dict[s
     """Choose the settings of a copy that `dataclasses.replace` makes."""
     choices = dict(origin)
     for name, value in arguments.items():
-        # A caller's literal is never the object that `_plain` created, so passing "bf16" fixes the wire format.
-        is_copied = value is origin[name].value if isinstance(value, str) else _is_equal(value, origin[name].value)
+        # A caller's literal is never the object that `_plain` created, so passing "bf16" fixes the wire format, and
+        # passing an outer_boost of 1.0 turns off damping.
+        is_compared_by_identity = isinstance(value, str) or name == "outer_boost"
+        is_copied = value is origin[name].value if is_compared_by_identity else _is_equal(value, origin[name].value)
         if not is_copied:
             choices[name] = _read_argument(name, value)
     if all(choices[name].value == origin[name].value for name in ("preset", "outer_optimizer")):
