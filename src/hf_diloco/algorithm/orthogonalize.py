@@ -93,12 +93,17 @@ def batches(
         if is_skipped:
             continue
         for wide in wide_matrices(step, part):
-            num_blocks, num_left = divmod(wide.shape[0], BLOCK_ROWS)
-            if num_blocks:
-                blocks = wide[: num_blocks * BLOCK_ROWS].view(num_blocks, BLOCK_ROWS, -1)
-                yield from torch.split(blocks, max(min_blocks, num_values // (BLOCK_ROWS * wide.shape[1])))
-            if num_left > 1:
-                yield wide[None, -num_left:]
+            batch_size = max(min_blocks, num_values // (BLOCK_ROWS * wide.shape[1]))
+            yield from (blocks for blocks in split_rows(wide, BLOCK_ROWS, batch_size) if blocks.shape[1] > 1)
+
+
+def split_rows(matrix: Tensor, num_rows: int, batch_size: int) -> Iterator[Tensor]:
+    """Yield views of shape (at most ``batch_size``, ``num_rows``, columns), and then one of the remaining rows."""
+    num_blocks, num_left = divmod(len(matrix), num_rows)
+    if num_blocks:
+        yield from torch.split(matrix[: num_blocks * num_rows].view(num_blocks, num_rows, -1), batch_size)
+    if num_left:
+        yield matrix[None, -num_left:]
 
 
 @contextmanager

@@ -209,10 +209,8 @@ class OuterOptimizer:
         )
 
     def _balance(self, name: str, delta: Tensor, num_learners: int) -> Balance:
-        if self._step_rule is not None:
-            return self._step_rule.balance(
-                delta, self._values[name], num_learners, self.num_inner_steps, self.outer_step
-            )
+        if self._step_rule is not None and self.update_size is not None:
+            return self._step_rule.balance(self.update_size, num_learners, self.num_inner_steps, self.outer_step)
         if self._balanced_rank is not None:
             return measure_balance(delta, self._values[name], self._buffers.get(name), self._balanced_rank)
         return Balance()

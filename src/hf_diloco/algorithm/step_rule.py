@@ -56,11 +56,8 @@ class StepRule:
         stride = (sum(part.num_parameters for part in parts) // _NUM_SAMPLES) | 1
         self._sampled = np.concatenate([part.offset + np.arange(0, part.num_parameters, stride) for part in parts])
 
-    def balance(
-        self, delta: Tensor, value: Tensor, num_learners: int, num_steps: float, outer_step: float = math.inf
-    ) -> Balance:
-        """Return the coefficients for the merged update of at least two learners, given the fragment's global value."""
-        size = self.size(delta, value)
+    def balance(self, size: float, num_learners: int, num_steps: float, outer_step: float = math.inf) -> Balance:
+        """Return the coefficients for the merged update of at least two learners, given its :meth:`size`."""
         max_excess = 1 - num_learners**-0.5
         excess = float(np.clip(math.sqrt(UNBOOSTED_SIZE / size), 1, num_learners**_BOOST_EXPONENT)) - 1
         excess = min(excess, max_excess)

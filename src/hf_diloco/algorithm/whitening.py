@@ -27,7 +27,7 @@ from torch import Tensor
 from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.merge import squared_norm
-from hf_diloco.algorithm.orthogonalize import single_thread, wide_matrices
+from hf_diloco.algorithm.orthogonalize import single_thread, split_rows, wide_matrices
 from hf_diloco.algorithm.step_rule import FULL_MOMENTUM_STEPS
 from hf_diloco.core.fragments import Fragment
 
@@ -66,16 +66,9 @@ def whiten_(step: Tensor, fragment: Fragment, damping: Damping, map_tasks: MapTa
             for matrix in wide_matrices(step, part):
                 num_blocks = math.ceil(len(matrix) / damping.block_rows)
                 power = num_blocks**-_SHARE_EXPONENT
-                batches = _batches(matrix, math.ceil(len(matrix) / num_blocks))
+                num_rows = math.ceil(len(matrix) / num_blocks)
+                batches = list(split_rows(matrix, num_rows, max(_TASK_ROWS // num_rows, 1)))
                 _whiten_blocks_(batches, damping.rate_factor, damping.rate_factor**-power, map_tasks)
-
-
-def _batches(matrix: Tensor, num_rows: int) -> list[Tensor]:
-    """Split a matrix into views of shape (blocks, rows, columns). The last block may have fewer rows."""
-    num_left = len(matrix) % num_rows
-    blocks = matrix[: len(matrix) - num_left].view(-1, num_rows, matrix.shape[1])
-    batches = list(torch.split(blocks, max(_TASK_ROWS // num_rows, 1)))
-    return [*batches, matrix[None, -num_left:]] if num_left else batches
 
 
 def _whiten_blocks_(batches: list[Tensor], min_gain: float, gain: float, map_tasks: MapTasks) -> None:
