@@ -4,8 +4,8 @@
     PYTHONPATH=/path/to/checkout/src python benchmarks/quality/real_traffic.py --only-default    # another release
 
 Two learners train all 82 M weights of distilgpt2 with the callback, `accelerate launch`, RPC and the compiled kernels.
-One is killed halfway, and replaced by a process with an empty directory. Prints the held-out loss, the traffic, the time
-and the syncer's cost for each run, and exits with 1 if the default raises the loss by more than 0.5 %.
+One is killed halfway, and replaced by a process with an empty directory. Prints the held-out loss, the traffic, the
+time and the syncer's cost for each run, and exits with 1 if the default raises the loss by more than 0.5 %.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=32)
     parser.add_argument("--lr", type=float, default=5e-5)
+    parser.add_argument("--sync-every", default="auto", help="the syncer's option")
+    parser.add_argument("--batch-seconds", type=float, default=0.0, help="added to each batch, which frees the CPU")
     parser.add_argument("--only-default", action="store_true", help="leave out the run in bf16")
     parser.add_argument("--keep", type=Path, help="a new directory in which to keep the runs and their logs")
     options = parser.parse_args()
@@ -53,9 +55,10 @@ def main() -> int:
         for wire_format in ("auto",) if options.only_default else ("auto", "bf16"):
             directory = Path(options.keep or scratch, wire_format).resolve()
             arguments = [str(one) for one in (model, data, options.steps, options.lr)]
-            fleet = Fleet(directory, arguments, 0, "real_traffic_train.py")
+            fleet = Fleet(directory, arguments, options.batch_seconds, "real_traffic_train.py")
             started_at = time.monotonic()
-            losses[wire_format] = fleet.train(kills=[(1,)], syncer_flags=["--wire-format", wire_format])
+            flags = ["--wire-format", wire_format, "--sync-every", options.sync_every]
+            losses[wire_format] = fleet.train(kills=[(1,)], syncer_flags=flags)
             status = json.loads((directory / "syncer" / "run" / "status.json").read_text())
             events = read_events(directory / "syncer" / "run" / "tape.jsonl")
             num_damped = sum(bool(getattr(event, "damping", None)) for event in events)
