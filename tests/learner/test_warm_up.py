@@ -113,8 +113,9 @@ def test_warm_up_combines_with_the_rate_factor_of_the_run():
 
 
 @pytest.mark.parametrize("register", ["register_step_pre_hook", "register_step_post_hook"])
-@pytest.mark.parametrize("is_registered_first", [True, False])
-def test_hook_that_changes_the_rate_does_not_notice_damping(register, is_registered_first):
+@pytest.mark.parametrize("position", [0, 1, 2], ids=["before training", "before the first step", "in mid-run"])
+@pytest.mark.parametrize("other_factor", [1.0, 2.0])
+def test_hook_that_changes_the_rate_does_not_notice_damping(register, position, other_factor):
     def train(factor):
         weight = torch.zeros(1, requires_grad=True)
         weight.grad = torch.zeros(1)
@@ -125,19 +126,36 @@ def test_hook_that_changes_the_rate_does_not_notice_damping(register, is_registe
             seen.append(group["lr"])
             group["lr"] /= 4
 
+        def begin():
+            scaling.begin(1.0)
+            scaling.schedule = Schedule(rate_factor=other_factor * factor, damping_factor=factor)
+
         scaling = StepScaling(optimizer)
-        set_up = [lambda: getattr(optimizer, register)(decay), lambda: scaling.begin(1.0)]
-        for call in set_up if is_registered_first else reversed(set_up):
+        calls = [begin, optimizer.step, optimizer.step]
+        calls.insert(position, lambda: getattr(optimizer, register)(decay))
+        for call in calls:
             call()
-        optimizer.step()
         weight.grad += 1
-        scaling.schedule = Schedule(rate_factor=factor, damping_factor=factor)
         optimizer.step()
-        optimizer.step()
-        return seen, weight.item() / factor
+        return seen, group["lr"], weight.item() / factor
 
     assert train(0.5) == train(1.0)
-    assert train(0.5)[0] == [1, 1 / 4, 1 / 16]
+    assert train(0.5)[2] < 0
+
+
+class Decaying(torch.optim.SGD):
+    def step(self, closure=None):
+        self.param_groups[0]["lr"] /= 4
+        return super().step(closure)
+
+
+def test_optimizer_that_decays_its_rate_keeps_doing_so_under_damping():
+    weight, optimizer = halved(Decaying, damping_factor=0.5, lr=1.0)
+    optimizer.step()
+    weight.data.zero_()
+    optimizer.step()
+    optimizer.step()
+    assert (optimizer.param_groups[0]["lr"], weight.item()) == (1 / 64, -0.5 * (1 / 16 + 1 / 64))
 
 
 class Subclass(torch.optim.SGD):
@@ -171,10 +189,41 @@ def test_step_of_custom_optimizer_is_scaled_once(kind, damping_factor):
     weight, optimizer = halved(kind, damping_factor, lr=1.0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0)
     num_steps = warm_up(optimizer)
-    for _ in range(2):
+    moves = []
+    for _ in range(3):
+        weight.data.zero_()
         optimizer.step()
         scheduler.step()
-    assert weight.item() == pytest.approx(-0.5 * (1 + 2) / num_steps)
+        moves.append(-weight.item() * num_steps)
+    first = 0.5 if kind is Delegating else 0.5 / damping_factor  # The first step of a new hook is not damped.
+    assert moves == pytest.approx([first, 0.5 * 2, 0.5 * 3])
+
+
+def test_warm_up_of_an_earlier_learner_does_not_make_damping_accumulate():
+    weight = torch.zeros(1, requires_grad=True)
+    weight.grad = torch.ones(1)
+    optimizer = Delegating([weight], lr=1.0)
+    num_steps = warm_up(optimizer)
+    scaling = StepScaling(optimizer)
+    scaling.begin(1.0)
+    scaling.schedule = Schedule(rate_factor=0.25, damping_factor=0.5)
+    optimizer.step()
+    assert (optimizer.param_groups[0]["lr"], weight.item()) == (1.0, pytest.approx(-0.25 / num_steps))
+
+
+def test_optimizer_of_an_earlier_learner_is_damped():
+    weight = torch.zeros(1, requires_grad=True)
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], lr=1.0)
+    for _ in range(2):
+        scaling = StepScaling(optimizer)
+        scaling.begin(1.0)
+        optimizer.step()
+        weight.data.zero_()
+        scaling.schedule = Schedule(rate_factor=0.5, damping_factor=0.5)
+        optimizer.step()
+        scaling.end()
+        assert weight.item() == -0.5
 
 
 def test_optimizer_with_its_own_rate_gets_one_warning():

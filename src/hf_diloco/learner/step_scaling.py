@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -15,6 +15,16 @@ from hf_diloco.learner.script_rate import ScriptRate
 from hf_diloco.learner.warm_up import around_steps, change_rates, restore_rates, scheduled_rates
 from hf_diloco.learner.weight_decay import scale_weight_decay, unwrap_optimizer
 from hf_diloco.protocol.schedule import Schedule
+
+
+class _DampedRate(NamedTuple):
+    """The learning rate of a parameter group during a damped step. Each rate is a float or a tensor."""
+
+    group: dict[str, Any]
+    factor: float
+    scheduled: Any  # as the script has set it
+    undamped: Any  # with the other factors of this step
+    damped: Any
 
 
 class StepScaling:
@@ -35,6 +45,7 @@ class StepScaling:
         self.script_rate = ScriptRate()
         self._optimizer = optimizer
         self._hooks = ExitStack()
+        self._damped: list[_DampedRate] = []  # during a step
         self._has_warned = False
 
     def begin(self, decay_factor: float, *, legacy_decay: bool = False) -> None:
@@ -44,9 +55,10 @@ class StepScaling:
         if not hasattr(optimizer, "param_groups"):
             return
         self._hooks.callback(restore_rates, optimizer)  # the last step may have raised an exception
+        self._hooks.callback(self._undamp)
+        self._hooks.callback(around_steps(optimizer, before=self._damp, after=self._undamp, is_innermost=True))
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
         self._hooks.callback(around_steps(optimizer, before=self._scale_rates, after=lambda: restore_rates(optimizer)))
-        self._hooks.callback(around_steps(optimizer, before=self._damp, after=self._undamp, is_innermost=True))
         momentum = MomentumScaling(optimizer)
         self._hooks.callback(momentum.restore)
         self._hooks.callback(
@@ -65,12 +77,19 @@ class StepScaling:
         self.learning_rate = None if scheduled is None else scheduled * factor * self.schedule.damping_factor
 
     def _damp(self) -> None:
-        if (factor := self.schedule.damping_factor) != 1:
-            change_rates(self._optimizer, lambda rate: rate * factor)
+        factor = self.schedule.damping_factor
+        for group, scheduled in zip(self._optimizer.param_groups, scheduled_rates(self._optimizer), strict=False):
+            if factor != 1 and (undamped := group["lr"]) is not None:
+                group["lr"] = undamped * factor
+                self._damped.append(_DampedRate(group, factor, scheduled, undamped, group["lr"]))
 
     def _undamp(self) -> None:
-        if self.schedule.damping_factor != 1:
-            restore_rates(self._optimizer)
+        while self._damped:
+            group, factor, scheduled, undamped, damped = self._damped.pop()
+            if group["lr"] is damped:
+                group["lr"] = undamped
+            elif group["lr"] is not scheduled:  # The optimizer has changed it, and the factor must not accumulate.
+                group["lr"] = group["lr"] / factor
 
     def _limit_factor(self) -> float:
         rate = largest_rate(self._optimizer)

@@ -111,7 +111,7 @@ def around_steps(
 
     The callbacks also run for skipped steps. If an optimizer does not support hooks, its ``step`` is wrapped instead.
     That applies to DeepSpeed ZeRO, and to subclasses that delegate to other optimizers without calling the constructor.
-    With ``is_innermost``, no other hook runs between the callbacks, except in the first step after it was added.
+    With ``is_innermost``, no other hook runs between the callbacks, so they skip the first step of a new pre hook.
     """
     calls: list[Callable[[], None]] = [before, after]
     next_index = 0
@@ -122,13 +122,7 @@ def around_steps(
             next_index = 1 - index
             calls[index]()
 
-    if _supports_hooks(optimizer):
-        pre_hook = optimizer.register_step_pre_hook(lambda *_: call(0))
-        post_hook = optimizer.register_step_post_hook(lambda *_: call(1))
-        if is_innermost:  # PyTorch has no argument for the order of these hooks.
-            post_hook.hooks_dict_ref().move_to_end(post_hook.id, last=False)
-            optimizer.register_step_post_hook(lambda *_: pre_hook.hooks_dict_ref().move_to_end(pre_hook.id))
-    else:
+    if not _supports_hooks(optimizer):
         step = optimizer.step
 
         @functools.wraps(step)  # a scheduler looks for its mark on the method
@@ -139,8 +133,33 @@ def around_steps(
             return result
 
         optimizer.step = MethodType(watched, optimizer)
+    elif is_innermost:
+        _register_innermost(optimizer, lambda: call(0), lambda: call(1), is_active=lambda: bool(calls))
+    else:
+        optimizer.register_step_pre_hook(lambda *_: call(0))
+        optimizer.register_step_post_hook(lambda *_: call(1))
     # Leave the hooks and wrapper installed: torch may be iterating over the hooks, or `step` may be wrapped again.
     return calls.clear
+
+
+def _register_innermost(
+    optimizer: Any, before: Callable[[], None], after: Callable[[], None], *, is_active: Callable[[], bool]
+) -> None:
+    """Register the last pre hook and the first post hook. PyTorch has no argument for the order of these hooks."""
+
+    def run_if_last(*_: Any) -> None:
+        if next(reversed(pre_hooks)) == pre_hook.id:
+            before()
+
+    def run_and_reorder(*_: Any) -> None:
+        after()
+        if is_active():  # The hook of a closed learner must not displace that of the next one.
+            pre_hooks.move_to_end(pre_hook.id)
+
+    pre_hook = optimizer.register_step_pre_hook(run_if_last)
+    pre_hooks = pre_hook.hooks_dict_ref()
+    post_hook = optimizer.register_step_post_hook(run_and_reorder)
+    post_hook.hooks_dict_ref().move_to_end(post_hook.id, last=False)
 
 
 def _supports_hooks(optimizer: Any) -> bool:
