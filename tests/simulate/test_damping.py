@@ -108,9 +108,12 @@ def test_merge_gets_the_mean_factor_of_its_steps():
 
 def test_last_learner_returns_to_its_own_rate():
     run = Run(LARGE, num_learners=2)
-    run.at(30, lambda: run.crash(1, away_seconds=1000))
+    run.run(until=30)
+    assert run.syncer.rounds.damper.merged_factor == 0.707
+    run.crash(1, away_seconds=1000)
     run.run(until=NUM_STEPS)
     assert (run.factors[25], run.factors[-1]) == (0.707, 1)
+    assert run.syncer.rounds.damper.merged_factor == 1  # A restart would otherwise damp its steps.
 
 
 @pytest.mark.parametrize(

@@ -275,8 +275,6 @@ def test_damped_run_replays_and_its_tape_tells_the_rate_to_resume_with(tmp_path,
     assert torch.equal(again.state.tensors()["weight"], world.syncer.model()[0]["weight"])
 
     first = next(index for index, line in enumerate(tape) if line.get("damping"))
-    assert (
-        History(known_learners=set(), gone_learners=set(), incarnation=0).read(tape[: first + 1]).rate_factor
-        == tape[first]["damping"][0]
-        < 1
-    )
+    history = History(known_learners=set(), gone_learners=set(), incarnation=0).read(tape[: first + 1])
+    assert history.rate_factor == tape[first]["damping"][0] < 1
+    assert history.read([tape[first] | {"damping": None}]).rate_factor == 1

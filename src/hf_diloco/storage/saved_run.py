@@ -110,7 +110,7 @@ class Facts:
     loss_datasets: dict[int, str] = field(default_factory=dict)  # The recent losses were measured on these.
     rate_limit: float = NO_RATE_LIMIT
     script_results: ScriptResults = field(default_factory=ScriptResults)
-    rate_factor: float = 1.0  # see algorithm/damping.py
+    rate_factor: float = 1.0  # of the latest merge; see algorithm/damping.py
 
 
 def save_run(
@@ -463,7 +463,7 @@ class History:
                     self.gone_learners.add(event.learner_id)
                 case events.Round():
                     self.merges.append(event)
-                    self.rate_factor = event.damping.rate_factor if event.damping else self.rate_factor
+                    self.rate_factor = event.damping.rate_factor if event.damping else 1.0
                     self.started = True
                 case events.State():
                     self.states.append(event)

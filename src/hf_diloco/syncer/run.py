@@ -678,7 +678,7 @@ class RunCoordinator:
             lost_until=self._lost_until,
             missed_stop=self.shared_progress.missed_stop(),
             rate_limit=self.shared_progress.rate_limit.value,
-            rate_factor=self.rounds.damper.wanted_factor,
+            rate_factor=self.rounds.damper.merged_factor,
             has_stopped_early=self.has_stopped_early,
             recent_losses=self.health.spikes.recent_losses(newest),
             loss_datasets=self.health.spikes.loss_datasets,

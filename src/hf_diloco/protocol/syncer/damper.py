@@ -69,9 +69,14 @@ def merge_budget_seconds(config: SyncerConfig, interval: float, step_seconds: fl
 
 
 class Damper:
-    """Follows the merges of a run that is at ``outer_step``, and whose learners were last given ``rate_factor``."""
+    """Follows the merges of a run that is at ``outer_step``, and whose latest merge had ``rate_factor``.
+
+    Attributes:
+        merged_factor: The rate factor of the latest merge. A restarted syncer assumes that the learners have kept it.
+    """
 
     def __init__(self, config: SyncerConfig, members: Members, outer_step: int, rate_factor: float = 1.0) -> None:
+        self.merged_factor = rate_factor
         self._config = config
         self._members = members
         self._counted_until = outer_step
@@ -91,7 +96,7 @@ class Damper:
             self._level = 0
 
     @property
-    def wanted_factor(self) -> float:
+    def _wanted_factor(self) -> float:
         """The rate factor that suits the size of the updates, whatever the learners and the time allow."""
         return round(math.pow(_LEVEL, self._level), 3)
 
@@ -100,7 +105,7 @@ class Damper:
         """The factor by which the learners should multiply their learning rate now."""
         if not (self._level and self._has_time):
             return 1.0
-        return max(self.wanted_factor, round(1 / math.sqrt(self._members.work.num_learners), 3))
+        return max(self._wanted_factor, round(1 / math.sqrt(self._members.work.num_learners), 3))
 
     def begin_merge(self, index: int, outer_step: int, interval: float, step_seconds: float) -> Damping | None:
         """Return the choices for a merge of fragment ``index``, or None if its learners trained at their own rate."""
@@ -113,11 +118,13 @@ class Damper:
         fragment.size_correction = math.sqrt(interval / num_steps) / mean_factor if num_steps else 0.0
         fragment.pace = interval, step_seconds
         if round(math.log(mean_factor, _LEVEL)) == 0:
+            self.merged_factor = 1.0
             fragment.num_blocks = None
             return None
+        self.merged_factor = round(mean_factor, 3)
         has_deadline = any(member.connection is Connection.LEAVING for member in self._members.values())
         fragment.num_blocks = self._max_blocks if has_deadline else self._num_blocks(fragment)
-        return Damping(round(mean_factor, 3), math.ceil(self._width / fragment.num_blocks))
+        return Damping(self.merged_factor, math.ceil(self._width / fragment.num_blocks))
 
     def end_merge(self, index: int, outer_step: int, measures: MergeMeasures) -> None:
         """Adapt the rate factor to a merge that is complete."""
@@ -127,7 +134,7 @@ class Damper:
             return
         self._count_steps(outer_step)
         fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction)
-        factors = [one.wanted_factor or self.wanted_factor for one in self._fragments]
+        factors = [one.wanted_factor or self._wanted_factor for one in self._fragments]
         level = math.log(statistics.median(factors), _LEVEL)
         if abs(level - self._level) > (_HYSTERESIS if self._level else _FIRST_LEVEL):
             self._level = round(level)
