@@ -34,7 +34,7 @@ class Efficiencies(NamedTuple):
 # benchmarks/quality, with which tests/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.88),
-    Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.84),
+    Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.81),
     Efficiencies(max_learners=16, min_merges=45, lowest=0.44, highest=0.71),
 )
 
