@@ -17,6 +17,7 @@ RELEASES = (
     "c479295",
     "d243d5c",
     "ea3e16b",
+    "28f61b4",
 )
 RUNS = [
     (release, path.name.removesuffix(".tar.gz"))

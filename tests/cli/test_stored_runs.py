@@ -39,6 +39,7 @@ FORMATS = {
     "c479295": 8,
     "d243d5c": 9,
     "ea3e16b": 10,
+    "28f61b4": 11,
 }
 MERGE_RULES = {
     "b697e99": "rda-per-tensor",
@@ -53,6 +54,7 @@ MERGE_RULES = {
     "c479295": "rms",
     "d243d5c": "rms",
     "ea3e16b": "rms",
+    "28f61b4": "rms",
 }
 
 
