@@ -79,7 +79,7 @@ suite-old-programs: venv-long  ## the last release's examples and conformance te
 	$(RUN) pytest -rA --show-capture=stdout tests/releases/check_old_programs.py
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
-	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py \
+	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/fault_simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py \
 		tests/recipes/check_reverted_fixes.py
 
 suite-architectures: $(STAMP)  ## train a tiny model of every type in Transformers on two learners, and reload it
@@ -101,7 +101,7 @@ suite-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and 
 	$(RUN) pytest -rP --show-capture=stdout tests/frameworks/check_frameworks.py
 
 suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root and a Hub model
-	$(RUN) pytest -n 2 --dist worksteal tests/slow_benchmarks.py tests/test_benchmarks.py
+	$(RUN) pytest -n 2 --dist worksteal tests/benchmarking/slow_benchmarks.py tests/benchmarking/test_benchmarks.py
 
 suite-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
 	$(BIN)/python -c "import torch; torch.zeros(1).cuda()"

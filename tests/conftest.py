@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import environment  # isolates os.environ, so it comes before torch and the Hugging Face libraries
+from support import environment  # isolates os.environ, so it comes before torch and the Hugging Face libraries
 
 # Training scripts import the test helpers too.
 os.environ["PYTHONPATH"] = os.pathsep.join([os.path.dirname(__file__), os.environ.get("PYTHONPATH", "")]).rstrip(":")
@@ -20,10 +20,10 @@ os.environ["PYTHONPATH"] = os.pathsep.join([os.path.dirname(__file__), os.enviro
 import hypothesis
 import psutil
 import pytest
-from children import running_children
-from quick import is_quick
-from skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
-from small_disk import SmallDisk
+from support.children import running_children
+from support.quick import is_quick
+from support.skips import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401
+from support.small_disk import SmallDisk
 
 # A suite that runs in the background ignores SIGINT, and its children would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,6 +1,7 @@
 """Trains the quality benchmarks' Llamas in C, because PyTorch's overhead dominates at their size.
 
-The model remains a Transformers model, and tests/test_quality_benchmark.py compares its training with PyTorch's.
+The model remains a Transformers model, and tests/benchmarking/test_quality_benchmark.py compares its
+training with PyTorch's.
 """
 
 from __future__ import annotations

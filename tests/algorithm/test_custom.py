@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
 from safetensors.torch import load, save
+from support.children import DEADLINE_SECONDS
 from whole.in_process_world import World
 
 from hf_diloco import Run, SyncerConfig

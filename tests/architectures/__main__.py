@@ -5,7 +5,7 @@ from pathlib import Path
 
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).absolute().parent.parent)
-    import environment  # noqa: F401
+    from support import environment  # noqa: F401
 
     from architectures.sweep import main
 

@@ -10,9 +10,9 @@ from unittest import mock
 
 import torch
 import transformers as hf
-from children import DEADLINE_SECONDS
 from integrations.trainers import Run, plugin
 from safetensors.torch import load_file
+from support.children import DEADLINE_SECONDS
 from torch import Tensor
 
 from architectures.tiny_models import BATCH_SIZE, TinyJob

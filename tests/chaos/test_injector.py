@@ -9,8 +9,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from children import wait_until
-from stored_runs import contents, unpack
+from support.children import wait_until
+from support.stored_runs import contents, unpack
 
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import Fault

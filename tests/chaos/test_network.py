@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from children import DEADLINE_SECONDS, wait_until
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.chaos.network import Relay
 

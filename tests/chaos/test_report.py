@@ -10,7 +10,7 @@ from typing import Any
 import psutil
 import pytest
 from rich.console import Console
-from tapes import merge_of, update
+from support.tapes import merge_of, update
 
 from hf_diloco.chaos.faults import Fault
 from hf_diloco.chaos.injector import InjectedFault

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from children import Process
+from support.children import Process
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

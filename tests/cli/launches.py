@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from children import DEADLINE_SECONDS, Process, running_children, wait_until
+from support.children import DEADLINE_SECONDS, Process, running_children, wait_until
 
 from hf_diloco.processes.target import RUNNER
 from hf_diloco.storage.run_directory import RunDirectory

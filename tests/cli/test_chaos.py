@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from children import Process
+from support.children import Process
 
 TRAIN = Path(__file__).parent / "launched.py"
 

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from faulty_links import FaultyHub
-from stored_runs import RUNS, contents, unpack
+from support.faulty_links import FaultyHub
+from support.stored_runs import RUNS, contents, unpack
 
 from hf_diloco.cli.syncer import _serve
 from hf_diloco.core.settings import config_from_dict

@@ -8,8 +8,8 @@ import socket
 import sys
 
 import pytest
-from children import Process, wait_until
 from launches import TRAIN
+from support.children import Process, wait_until
 
 from hf_diloco.storage.run_directory import RunDirectory
 

@@ -8,8 +8,8 @@ import signal
 
 import psutil
 import pytest
-from children import running_children, wait_until
 from safetensors.torch import load_file
+from support.children import running_children, wait_until
 
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import read_tape

@@ -6,9 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from children import Process
 from launches import TRAIN
 from safetensors.torch import load_file
+from support.children import Process
 
 from hf_diloco.algorithm.packed_state import unpack
 from hf_diloco.storage.saved_run import latest_run

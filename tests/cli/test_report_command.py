@@ -5,7 +5,7 @@ import re
 import sys
 
 import pytest
-from tapes import Fault, many_faults, write_run
+from support.tapes import Fault, many_faults, write_run
 
 pytestmark = pytest.mark.fast
 

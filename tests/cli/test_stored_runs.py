@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 import torch
-from children import Process
 from safetensors.torch import load_file
-from stored_runs import FIXTURES, RELEASES, RUNS, contents, training_script, unpack
+from support.children import Process
+from support.stored_runs import FIXTURES, RELEASES, RUNS, contents, training_script, unpack
 
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.errors import DiLoCoError

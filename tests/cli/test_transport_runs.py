@@ -3,9 +3,9 @@
 import sys
 
 import pytest
-from children import Process, wait_until
 from launches import TRAIN
 from safetensors.torch import load_file
+from support.children import Process, wait_until
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

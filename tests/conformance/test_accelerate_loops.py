@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import Process, wait_until
 from distributed.processes import SYNCER, TWO_RANKS, Run
 from safetensors.torch import load_file
+from support.children import Process, wait_until
 from two_ways import SETTINGS, intended
 
 from hf_diloco.integrations import runner

@@ -10,9 +10,9 @@ import pytest
 import torch
 from accelerate import Accelerator, DistributedDataParallelKwargs
 from accelerate.state import AcceleratorState, GradientState, ThreadLocalSharedDict
-from children import DEADLINE_SECONDS
-from in_process import InProcessHub
 from safetensors.torch import load_file
+from support.children import DEADLINE_SECONDS
+from support.in_process import InProcessHub
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import get_scheduler

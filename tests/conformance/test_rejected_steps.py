@@ -3,8 +3,8 @@
 import math
 
 import pytest
-from children import wait_until
 from observed_script import BATCH_SIZE, Observer, adapter, make_trainer
+from support.children import wait_until
 from transformers import TrainerCallback
 from two_ways import intended, under_learners
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from children import DEADLINE_SECONDS, wait_until
 from distributed.processes import TWO_RANKS, Run, start_script
-from in_process import InProcessHub
+from support.children import DEADLINE_SECONDS, wait_until
+from support.in_process import InProcessHub
 
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig

@@ -6,7 +6,7 @@ from copy import deepcopy
 from dataclasses import asdict, replace
 
 import pytest
-from stored_runs import RELEASES, unpack
+from support.stored_runs import RELEASES, unpack
 from transformers import HfArgumentParser
 
 from hf_diloco.core.given_settings import minimal_settings

@@ -1,7 +1,7 @@
 """Runs the real protocol, data assignment and data readers in virtual time, for tests of leases on large datasets.
 
-The model is represented by the list of examples that it was trained on. There is no disk, so `tests/simulation` is the
-test of recovery under random faults.
+The model is represented by the list of examples that it was trained on. There is no disk, so
+`tests/fault_simulation` is the test of recovery under random faults.
 """
 
 from __future__ import annotations

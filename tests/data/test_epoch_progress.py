@@ -1,7 +1,7 @@
 """Tests for the learning rate schedule of a run by epochs when datasets come and go, or work is lost."""
 
 import pytest
-from run_positions import by_epochs
+from support.run_positions import by_epochs
 
 from hf_diloco import SyncerConfig
 from hf_diloco.data.leases.epoch_progress import EpochProgress

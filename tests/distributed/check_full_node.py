@@ -11,11 +11,11 @@ from collections import Counter
 import pytest
 import torch
 import train_full_node
-from children import Process, wait_until
-from hub_models import download_model
-from job_environments import EXPORTS
 from processes import Run
 from safetensors.torch import load_file
+from support.children import Process, wait_until
+from support.hub_models import download_model
+from support.job_environments import EXPORTS
 from train_full_node import ACCUMULATION, BATCH_SIZE, PREEMPTED_AT, read_steps
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]

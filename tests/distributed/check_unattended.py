@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 import unattended_script as script
-from children import Process, wait_until
 from safetensors.torch import load_file
+from support.children import Process, wait_until
 
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.run_directory import RunDirectory

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from children import Process, wait_until
+from support.children import Process, wait_until
 
 from hf_diloco.storage.tape import read_tape
 

@@ -1,7 +1,7 @@
 """A fast replacement for `torchrun --standalone`. Usage: ``python ranks.py NUM_RANKS SCRIPT...``.
 
-The ranks are forked from this process, which has already imported torch (see ``tests/preloaded.py``). If one rank
-fails, the remaining ranks are killed.
+The ranks are forked from this process, which has already imported torch (see ``tests/support/preloaded.py``). If one
+rank fails, the remaining ranks are killed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import runpy
 import signal
 import sys
 
-from preloaded import start_fork_server, uses_rpc
+from support.preloaded import start_fork_server, uses_rpc
 
 
 def run_rank(rank: int, num_ranks: int, port: int) -> None:

@@ -7,9 +7,9 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-import conda_tools
 import pytest
-from children import Process, wait_until
+from support import conda_tools
+from support.children import Process, wait_until
 
 _SERVICES = ("master", "volume", "filer", "s3")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from children import wait_until
 from processes import TWO_RANKS, start_script
+from support.children import wait_until
 
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run

@@ -8,8 +8,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from children import Process
 from processes import SYNCER, TWO_RANKS
+from support.children import Process
 from train_poisoned import BAD, BATCH, SIZE
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from children import wait_until
 from processes import Run
+from support.children import wait_until
 
 NEEDED = ("ip", "nft", "tc")
 pytestmark = [

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import torch
-from children import wait_until
 from processes import Run
+from support.children import wait_until
 
 from hf_diloco import last_checkpoint
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import model_kinds
 import peft
 import pytest
 import torch
 import train_models
 import transformers as hf
 from processes import TWO_RANKS, Run
+from support import model_kinds
 
 from hf_diloco.algorithm.codec import encoded_size
 from hf_diloco.cli.export import export

@@ -12,9 +12,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from children import Process, wait_until
 from processes import SYNCER
 from seaweedfs import s3_server
+from support.children import Process, wait_until
 
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.mirror.store import Store

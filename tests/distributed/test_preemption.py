@@ -16,8 +16,8 @@ from typing import Any
 
 import psutil
 import pytest
-from children import Process, running_children, wait_until
 from processes import Run
+from support.children import Process, running_children, wait_until
 
 pytestmark = pytest.mark.distributed
 

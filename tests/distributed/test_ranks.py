@@ -10,9 +10,9 @@ import psutil
 import pytest
 import torch
 import train_ranks
-from children import Process, wait_until
 from processes import TORCHRUN, TWO_RANKS, Run, start_script
 from safetensors.torch import load_file
+from support.children import Process, wait_until
 from train_tiny import dataset
 from transformers import LlamaForCausalLM
 

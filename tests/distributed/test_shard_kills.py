@@ -6,9 +6,9 @@ import signal
 import sys
 
 import pytest
-from children import Process, wait_until
 from processes import SYNCER
 from safetensors.torch import load_file
+from support.children import Process, wait_until
 
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.chaos.report import accounting_errors

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.cli.evict import evict
 

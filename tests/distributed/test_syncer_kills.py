@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from children import wait_until
 from processes import Run
+from support.children import wait_until
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

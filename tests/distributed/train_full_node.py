@@ -11,8 +11,8 @@ from pathlib import Path
 
 import torch
 from accelerate.utils import DistributedType
-from children import wait_until
 from datasets import load_dataset
+from support.children import wait_until
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 

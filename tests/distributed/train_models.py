@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from model_kinds import make_trainer
+from support.model_kinds import make_trainer
 from train_ranks import end_of_ranks
 from train_tiny import Pace
 

@@ -9,13 +9,13 @@ import os
 import sys
 from pathlib import Path
 
-import deepspeed_ops
 import torch
 import torch._inductor.config
 import torch.distributed as dist
 from accelerate import PartialState
 from accelerate.utils import DistributedType
 from peft import LoraConfig, get_peft_model
+from support import deepspeed_ops
 from torch.distributed.tensor import DTensor
 from train_tiny import Pace, dataset, model
 from transformers import Trainer, TrainerCallback, TrainingArguments

@@ -3,7 +3,7 @@
 import itertools
 
 import pytest
-from job_environments import EXPORTS
+from support.job_environments import EXPORTS
 from unedited import OUTPUTS, check_survives_a_kill
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long, pytest.mark.alone]

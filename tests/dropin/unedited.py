@@ -10,8 +10,8 @@ import numpy as np
 import psutil
 import torch
 import transformers as hf
-from children import Process, wait_until
-from job_environments import as_user
+from support.children import Process, wait_until
+from support.job_environments import as_user
 
 from hf_diloco.processes.target import ATTACHED, RUNNER
 from hf_diloco.storage.tape import read_tape

@@ -12,8 +12,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
-from children import Process, wait_until
 from documented import assert_same_weights, first_block, first_command
+from support.children import Process, wait_until
 
 pytestmark = pytest.mark.examples
 

@@ -14,9 +14,9 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from children import wait_until
 from documented import ROOT, assert_same_weights, assert_shown, first_block, first_command, run, start
-from model_kinds import save_base
+from support.children import wait_until
+from support.model_kinds import save_base
 from tokenizers import ByteLevelBPETokenizer
 from transformers import PreTrainedTokenizerFast
 

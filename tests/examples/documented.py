@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import torch
-from children import Process
 from safetensors.torch import load_file
+from support.children import Process
 
 ROOT = Path(__file__).parents[2]
 

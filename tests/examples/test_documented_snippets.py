@@ -5,9 +5,9 @@ import re
 import sys
 
 import pytest
-from children import Process
 from distributed.processes import Run
 from documented import assert_same_weights, first_block, run
+from support.children import Process
 
 from hf_diloco.processes.target import NOT_ATTACHABLE, RUNNER
 

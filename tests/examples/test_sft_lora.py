@@ -9,7 +9,7 @@ from pathlib import Path
 import peft
 import pytest
 import torch
-from children import Process
+from support.children import Process
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import Process
 from safetensors.torch import load_file
+from support.children import Process
 
 from hf_diloco.storage.tape import read_tape
 

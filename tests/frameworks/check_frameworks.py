@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from children import wait_until
 from recipes import NO_TELEMETRY, NUM_EXAMPLES, RECIPES, install
 from safetensors.torch import load_file
+from support.children import wait_until
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from hf_diloco.storage.run_directory import RunDirectory

@@ -9,9 +9,9 @@ import sys
 import finetune_lm
 import pytest
 import torch
-from benchmark_runs import figures, run_benchmark
-from children import Process
-from hub_models import download_model
+from support.benchmark_runs import figures, run_benchmark
+from support.children import Process
+from support.hub_models import download_model
 from transformers import AutoModelForCausalLM
 
 pytestmark = pytest.mark.distributed

@@ -7,8 +7,8 @@ import finetune
 import psutil
 import pytest
 import torch
-from children import Process, wait_until
-from hub_models import download_model
+from support.children import Process, wait_until
+from support.hub_models import download_model
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from hf_diloco.storage.run_directory import RunDirectory

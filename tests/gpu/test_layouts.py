@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 import train_layouts
-from children import Process
+from support.children import Process
 from train_layouts import LAST_STEPS, LAYOUTS
 
 pytestmark = pytest.mark.distributed

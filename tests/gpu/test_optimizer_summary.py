@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import summarize_optimizer
 import torch
-from children import Process
 from summarize_optimizer import LAYOUTS, NUM_STEPS, make_model
+from support.children import Process
 
 from hf_diloco.algorithm.optimizer_summary import OptimizerSummary, SummaryLayout
 

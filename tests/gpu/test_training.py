@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import Process, wait_until
 from host_waits import host_waits
+from support.children import Process, wait_until
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 import typer
 from host_waits import host_waits
+from support.watched_model import WatchedModel
 from trainers import make_model
-from watched_model import WatchedModel
 
 from hf_diloco.cli import device_check
 from hf_diloco.cli.doctor import doctor

@@ -13,8 +13,8 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from accelerate.utils import DataLoaderConfiguration
-from children import DEADLINE_SECONDS, wait_until
-from in_process import InProcessHub
+from support.children import DEADLINE_SECONDS, wait_until
+from support.in_process import InProcessHub
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.nn.functional import softplus
 from torch.utils.data import DataLoader

@@ -16,8 +16,8 @@ import torch
 from accelerate import Accelerator
 from accelerate.data_loader import skip_first_batches
 from accelerate.state import AcceleratorState
-from children import DEADLINE_SECONDS
-from in_process import InProcessHub
+from support.children import DEADLINE_SECONDS
+from support.in_process import InProcessHub
 from torch.utils.data import DataLoader
 from trainers import make_data, make_model, make_trainer, plugin
 from transformers import HfArgumentParser, Trainer, TrainerCallback, TrainingArguments, get_scheduler

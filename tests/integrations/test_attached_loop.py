@@ -12,8 +12,8 @@ import pytest
 import torch
 from accelerate import Accelerator, skip_first_batches
 from accelerate.state import AcceleratorState
-from children import DEADLINE_SECONDS
 from safetensors.torch import load_file
+from support.children import DEADLINE_SECONDS
 from torch import nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from children import wait_until
 from safetensors.torch import load_file
+from support.children import wait_until
 from trainers import adapter, make_data, make_trainer
 from transformers import EarlyStoppingCallback, TrainerCallback
 from typer.testing import CliRunner

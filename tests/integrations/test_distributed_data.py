@@ -11,7 +11,7 @@ import datasets
 import pytest
 import torch
 from accelerate import Accelerator
-from children import DEADLINE_SECONDS, wait_until
+from support.children import DEADLINE_SECONDS, wait_until
 from tokenizers import Tokenizer, models
 from torch.utils.data import DataLoader, IterableDataset
 from trainers import Recorder, make_model, make_trainer

@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-import model_kinds
 import peft
 import pytest
 import torch
 import transformers as hf
+from support import model_kinds
 from trainers import Run, plugin
 
 from hf_diloco import DiLoCoCallback, shard_dataset

@@ -5,8 +5,8 @@ import signal
 import threading
 
 import pytest
-from children import DEADLINE_SECONDS, wait_until
-from in_process import InProcessHub, InProcessLearnerLink
+from support.children import DEADLINE_SECONDS, wait_until
+from support.in_process import InProcessHub, InProcessLearnerLink
 from trainers import make_trainer, plugin
 from transformers import TrainerCallback
 

@@ -3,7 +3,7 @@
 import socket
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 from torch.distributed import TCPStore
 
 from hf_diloco.integrations.shared import rank_store

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from stored_runs import unpack
+from support.stored_runs import unpack
 from test_distributed_data import batches, learner, reads, table
 
 from hf_diloco.cli.branch import branch

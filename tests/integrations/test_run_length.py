@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from safetensors.torch import load_file
+from support.children import DEADLINE_SECONDS, wait_until
 from test_distributed_data import batches, connection, coverage, learner, reads, stream, table
 from trainers import adapter
 from transformers import TrainerCallback

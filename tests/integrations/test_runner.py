@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from children import Process
+from support.children import Process
 
 from hf_diloco.processes.target import ATTACHED, NOT_ATTACHABLE, RUNNER
 from hf_diloco.storage.run_directory import RunDirectory

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import torch
 from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
-from run_positions import by_epochs
+from support.run_positions import by_epochs
 from torch import nn
 from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
 

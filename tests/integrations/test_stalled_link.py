@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from children import DEADLINE_SECONDS
-from in_process import InProcessHub, InProcessLearnerLink
+from support.children import DEADLINE_SECONDS
+from support.in_process import InProcessHub, InProcessLearnerLink
 from torch import Tensor
 from trainers import make_model, make_trainer, plugin
 from transformers import TrainerCallback

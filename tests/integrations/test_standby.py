@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-from children import Process
+from support.children import Process
 
 SCRIPT = """
 import os, sys

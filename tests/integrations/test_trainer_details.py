@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
+from support.children import DEADLINE_SECONDS
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from trainers import Recorder, adapter, make_model, make_trainer, mixtral, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback

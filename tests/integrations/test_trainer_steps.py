@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from run_positions import position_at
 from safetensors.torch import load_file
+from support.run_positions import position_at
 from test_distributed_data import batches, learner, table
 from trainers import adapter, make_trainer
 from transformers import ProgressCallback, TrainerCallback, TrainerState

@@ -6,7 +6,7 @@ import threading
 import peft
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
+from support.children import DEADLINE_SECONDS, wait_until
 from trainers import Run, adapter, make_model, mixtral
 from transformers import TrainerCallback
 

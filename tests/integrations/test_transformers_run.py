@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import wait_until
 from safetensors.torch import load_file
+from support.children import wait_until
 from trainers import adapter, make_trainer, mixtral
 from transformers import TrainerCallback
 

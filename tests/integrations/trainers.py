@@ -5,8 +5,8 @@ import time
 
 import datasets
 import torch
-from children import DEADLINE_SECONDS
-from in_process import InProcessHub
+from support.children import DEADLINE_SECONDS
+from support.in_process import InProcessHub
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,

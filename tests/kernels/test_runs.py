@@ -9,8 +9,8 @@ import threading
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from simulate import test_replay
+from support.children import DEADLINE_SECONDS, wait_until
 from whole.in_process_world import RestartWorld, make_model, parameters, train
 
 from hf_diloco.errors import DiLoCoError

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 import psutil
-from children import DEADLINE_SECONDS, wait_until
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.storage.run_directory import RunDirectory
 

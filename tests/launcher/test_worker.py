@@ -5,7 +5,7 @@ import sys
 from unittest.mock import Mock
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.launcher.worker import RestartPolicy, Worker, stop_workers
 from hf_diloco.processes.child import Child

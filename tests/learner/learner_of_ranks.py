@@ -14,9 +14,10 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 
-import deepspeed_ops
 import torch
 import torch.distributed as dist
+from support import deepspeed_ops
+from support.watched_model import WatchedModel
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import apply_activation_checkpointing
 from torch.distributed.fsdp import fully_shard
@@ -24,7 +25,6 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import LlamaConfig, LlamaForCausalLM
 from transformers.modeling_outputs import CausalLMOutput
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
-from watched_model import WatchedModel
 
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.learner.agreement import OneRank, SeveralRanks

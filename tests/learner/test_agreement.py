@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from children import DEADLINE_SECONDS
+from support.children import DEADLINE_SECONDS
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.agreement import Control, OneRank, Operation, OperationKind, Plan, SeveralRanks

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
+from support.watched_model import WatchedModel
 from torch import nn
-from watched_model import WatchedModel
 
 from hf_diloco.model.parameters import ModelParameters
 

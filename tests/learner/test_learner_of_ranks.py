@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from children import Process
+from support.children import Process
 
 SCRIPT = Path(__file__).parent / "learner_of_ranks.py"
 

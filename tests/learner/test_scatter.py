@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 import torch.distributed as dist
-from children import DEADLINE_SECONDS
+from support.children import DEADLINE_SECONDS
 
 from hf_diloco.learner import node_memory, scatter
 

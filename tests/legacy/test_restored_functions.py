@@ -4,7 +4,7 @@ import random
 
 import pytest
 from hf_diloco.syncer.disk import rollback
-from stored_runs import unpack
+from support.stored_runs import unpack
 from torch.utils.data import IterableDataset
 
 from hf_diloco.core import data_bookmark

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from children import Process, server
+from support.children import Process, server
 
 from hf_diloco.links.host import helper
 

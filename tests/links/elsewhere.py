@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.links.learner_end import NetworkLearnerLink
 

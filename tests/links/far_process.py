@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from children import DEADLINE_SECONDS, Process, wait_until
 from links_world import TOKEN
-from preloaded import uses_rpc
+from support.children import DEADLINE_SECONDS, Process, wait_until
+from support.preloaded import uses_rpc
 
 
 class FarEnd(Process):

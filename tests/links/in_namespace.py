@@ -4,7 +4,7 @@ import ctypes
 import os
 import sys
 
-import preloaded
+from support import preloaded
 
 if __name__ == "__main__":
     if ctypes.CDLL(None, use_errno=True).setns(4, 0):

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import torch
-from children import DEADLINE_SECONDS, running_children
+from support.children import DEADLINE_SECONDS, running_children
 
 from hf_diloco.links.base import LearnerLink, LinkEvent, Received, SyncerLinks
 from hf_diloco.links.port.token import make_certificate, write_token

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError, MessageError

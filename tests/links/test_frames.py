@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.links.direct import connection as direct
 from hf_diloco.links.direct import flow_control

@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 import torch
 from elsewhere import DistantLearnerLink, Network
-from faulty_links import FaultyHub
-from in_process import InProcessHub
 from links_world import (
     TOKEN,
     checksum,
@@ -24,6 +22,8 @@ from links_world import (
     syncer_with_tls,
     until,
 )
+from support.faulty_links import FaultyHub
+from support.in_process import InProcessHub
 
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkUp, Received, SyncerLinks

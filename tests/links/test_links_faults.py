@@ -14,7 +14,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from children import DEADLINE_SECONDS, wait_until
 from far_process import FarEnd
 from links_world import (
     TOKEN,
@@ -30,6 +29,7 @@ from links_world import (
     until,
 )
 from recorder import Recorder
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError
 from hf_diloco.links.base import LinkDown, LinkUp, Received

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from children import DEADLINE_SECONDS
 from elsewhere import DistantLearnerLink, Network
 from links_world import (
     TOKEN,
@@ -22,6 +21,7 @@ from links_world import (
     until,
 )
 from recorder import Recorder
+from support.children import DEADLINE_SECONDS
 
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.base import LinkUp, Received

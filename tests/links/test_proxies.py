@@ -12,10 +12,10 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from children import DEADLINE_SECONDS, Process, wait_until
 from elsewhere import DistantLearnerLink, Network
 from links_world import TOKEN, is_whole, payload_of, port_of, signed, syncer_with_tls, until
 from recorder import Recorder
+from support.children import DEADLINE_SECONDS, Process, wait_until
 
 from hf_diloco.cli import doctor
 from hf_diloco.errors import DiLoCoError

@@ -9,9 +9,9 @@ from contextlib import closing
 from unittest import mock
 
 import pytest
-from children import DEADLINE_SECONDS
 from elsewhere import DistantLearnerLink, Network
 from links_world import TOKEN, is_whole, payload_of, port_of, signed, syncer_with_tls, until
+from support.children import DEADLINE_SECONDS
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.base import LinkDown, LinkUp, Received

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco import DiLoCoPlugin
 from hf_diloco.errors import MessageError, SyncerUnreachableError

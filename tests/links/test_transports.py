@@ -12,9 +12,9 @@ from unittest import mock
 
 import pytest
 import torch.distributed.rpc
-from children import DEADLINE_SECONDS, wait_until
 from elsewhere import DistantLearnerLink, Network
 from links_world import TOKEN, collect, descendants, is_whole, payload_of, port_of, signed, syncer_with_tls, until
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError, LearnerRefusedError, MessageError, UnsupportedError

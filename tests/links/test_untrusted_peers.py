@@ -16,7 +16,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from children import DEADLINE_SECONDS, Process, wait_until
 from far_process import FarEnd
 from links_world import (
     TOKEN,
@@ -28,6 +27,7 @@ from links_world import (
     signed,
     until,
 )
+from support.children import DEADLINE_SECONDS, Process, wait_until
 
 from hf_diloco.errors import AuthenticationError
 from hf_diloco.links.base import LinkDown, Received

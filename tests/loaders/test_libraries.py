@@ -7,8 +7,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from children import running_children, wait_until
 from distributed.processes import TWO_RANKS, Run
+from support.children import running_children, wait_until
 from train_with_library import LIBRARIES, NUM_EXAMPLES
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from children import Process, wait_until
+from support.children import Process, wait_until
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

@@ -1,7 +1,7 @@
 """Tests for the warnings and rejections that `hf-diloco launch` reads from the event tape and prints."""
 
 import pytest
-from tapes import merge_of, update
+from support.tapes import merge_of, update
 
 from hf_diloco.monitoring.notices import Notices
 from hf_diloco.storage.tape import Tape

@@ -12,12 +12,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import conda_tools
 import pytest
 import yaml
-from children import wait_until
 from containers import ROOT, Cluster, Image, inside, network_namespace, run
-from hub_models import download_model
+from support import conda_tools
+from support.children import wait_until
+from support.hub_models import download_model
 
 from hf_diloco.links.port.token import make_certificate
 from hf_diloco.storage.run_directory import RunDirectory

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 import wine
-from children import Process, wait_until
 from links.recorder import Recorder
 from safetensors.torch import load_file
+from support.children import Process, wait_until
 
 from hf_diloco.config import split_address
 from hf_diloco.storage.run_directory import RunDirectory

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 import psutil
-from children import wait_until
+from support.children import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", sys.base_prefix)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.processes.child import Child
 

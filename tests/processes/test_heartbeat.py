@@ -4,7 +4,7 @@ import threading
 import weakref
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.heartbeat import Heartbeat

@@ -7,7 +7,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.integrations.autoattach import nested_launchers, turns
 from hf_diloco.integrations.shared import joined

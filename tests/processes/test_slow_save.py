@@ -8,7 +8,7 @@ import sys
 
 import psutil
 import pytest
-from children import Process, wait_until
+from support.children import Process, wait_until
 
 from hf_diloco.launcher.commands import plan_launchers
 

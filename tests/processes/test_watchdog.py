@@ -5,7 +5,7 @@ import sys
 from unittest.mock import Mock
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 
 from hf_diloco.launcher.worker import Worker
 from hf_diloco.processes import lifecycle, watchdog

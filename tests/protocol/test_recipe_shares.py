@@ -6,7 +6,7 @@ from itertools import accumulate, pairwise
 
 import pytest
 import torch
-from run_positions import by_epochs
+from support.run_positions import by_epochs
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_batch, scaling_for

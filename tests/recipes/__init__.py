@@ -5,5 +5,5 @@ A seed decides a script, its machines and one event (`scenario`). The unedited s
 (`job`, `events`). `checks` compares the two. It reads the merged steps from the saved model (`training`), so it does
 not depend on what the run reports about itself.
 
-Everything runs on the virtual clock of `tests/simulation`. `isolation` gives each script its own global state.
+Everything runs on the virtual clock of `tests/fault_simulation`. `isolation` gives each script its own global state.
 """

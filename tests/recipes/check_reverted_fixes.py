@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from simulation.check_reverted_fixes import Edit
+from fault_simulation.check_reverted_fixes import Edit
 
 from recipes.test_recipes import SEEDS, run_seeds
 

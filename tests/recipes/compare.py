@@ -11,11 +11,11 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from simulation import seams
-from simulation.disk import disk
-from simulation.network import Quality, network
-from simulation.scheduler import scheduler
-from simulation.threads import Thread
+from fault_simulation import seams
+from fault_simulation.disk import disk
+from fault_simulation.network import Quality, network
+from fault_simulation.scheduler import scheduler
+from fault_simulation.threads import Thread
 
 from recipes import events
 from recipes.checks import Comparison, check_exits

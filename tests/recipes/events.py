@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from simulation.scheduler import scheduler
-from simulation.services import hf_diloco
+from fault_simulation.scheduler import scheduler
+from fault_simulation.services import hf_diloco
 
 from hf_diloco.storage.rollback import all_checkpoints
 from recipes.job import Job

@@ -22,8 +22,8 @@ import torch
 import tqdm
 from accelerate.state import AcceleratorState, GradientState, PartialState
 from accelerate.utils import imports
-from simulation import seams
-from simulation.scheduler import Process, current_process, scheduler
+from fault_simulation import seams
+from fault_simulation.scheduler import Process, current_process, scheduler
 
 from hf_diloco import integrations
 from hf_diloco.integrations.autoattach import hooks

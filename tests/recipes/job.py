@@ -12,11 +12,11 @@ from collections.abc import Callable
 from functools import partial
 
 import torch
+from fault_simulation.disk import ROOT
+from fault_simulation.scheduler import scheduler
+from fault_simulation.services import hf_diloco
+from fault_simulation.threads import Event, Thread
 from greenlet import getcurrent
-from simulation.disk import ROOT
-from simulation.scheduler import scheduler
-from simulation.services import hf_diloco
-from simulation.threads import Event, Thread
 
 from hf_diloco.errors import LearnerRefusedError, SyncerUnreachableError
 from hf_diloco.integrations.autoattach import hooks

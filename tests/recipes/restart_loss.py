@@ -13,8 +13,8 @@ from unittest import mock
 
 import torch
 from accelerate import Accelerator
+from fault_simulation.scheduler import scheduler
 from safetensors.torch import load
-from simulation.scheduler import scheduler
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass
 from typing import Literal
 
-from simulation.scenario import log_uniform
+from fault_simulation.scenario import log_uniform
 
 Shape = Literal["trainer", "epochs", "by hand", "break", "while", "explicit"]
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import datasets
 import torch
 from datasets.iterable_dataset import ExamplesIterable
+from fault_simulation.scheduler import scheduler
 from safetensors.torch import load
-from simulation.scheduler import scheduler
 from torch import Tensor
 
 from hf_diloco.integrations.shared.membership import current_membership

@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 from intended_differences import DIFFERENCES
-from stored_runs import RELEASES
+from support.stored_runs import RELEASES
 
 pytestmark = [pytest.mark.examples, pytest.mark.long]
 

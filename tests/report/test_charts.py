@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from tapes import Fault, lines
+from support.tapes import Fault, lines
 
 from hf_diloco.chaos import faults as chaos
 from hf_diloco.report.charts import overview

@@ -1,7 +1,7 @@
 """Tests for reconstructing the timeline of a run from its event tape."""
 
 import pytest
-from tapes import Fault, lines
+from support.tapes import Fault, lines
 
 from hf_diloco.report.charts import details
 from hf_diloco.report.page import page

@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 import torch
-from children import wait_until
-from in_process import InProcessHub
+from support.children import wait_until
+from support.in_process import InProcessHub
 from torch import nn
 from whole.in_process_world import RestartWorld, World, make_model, parameters, train
 

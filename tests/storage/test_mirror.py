@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from made_up_run import MadeUpRun
-from stored_runs import contents, unpack
+from support.stored_runs import contents, unpack
 
 from hf_diloco import SyncerConfig
 from hf_diloco.cli.reset import reset

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from stored_runs import RELEASES
 from stored_types import stored_types
+from support.stored_runs import RELEASES
 
 pytestmark = pytest.mark.fast
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tapes import merge_of
+from support.tapes import merge_of
 
 from hf_diloco.storage import events
 from hf_diloco.storage.saved_run import History

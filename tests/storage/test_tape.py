@@ -6,8 +6,8 @@ import threading
 import time
 
 import pytest
-from children import wait_until
-from tapes import merge_of, update
+from support.children import wait_until
+from support.tapes import merge_of, update
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import events

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from children import DEADLINE_SECONDS, wait_until
-from faulty_links import FaultyHub
+from support.children import DEADLINE_SECONDS, wait_until
+from support.faulty_links import FaultyHub
 from torch import nn
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig

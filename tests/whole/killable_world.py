@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
 from in_process_world import RestartWorld, parameters, train
+from support.children import DEADLINE_SECONDS
 from test_restarts import check_tape
 
 from hf_diloco.storage.tape import read_tape

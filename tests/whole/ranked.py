@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from children import DEADLINE_SECONDS
 from in_process_world import World, make_model, parameters
+from support.children import DEADLINE_SECONDS
 from torch import nn
 
 from hf_diloco import DiLoCoPlugin

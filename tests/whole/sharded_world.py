@@ -6,9 +6,9 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from children import DEADLINE_SECONDS, wait_until
-from faulty_links import FaultyHub
 from killable_world import KillableWorld
+from support.children import DEADLINE_SECONDS, wait_until
+from support.faulty_links import FaultyHub
 
 from hf_diloco.links.sharded import ShardedLink
 from hf_diloco.protocol.messages import ShardEndpoint

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from typing import Any
 
-from children import wait_until
 from in_process_world import DyingSyncer
 from sharded_world import ShardedWorld
+from support.children import wait_until
 
 from hf_diloco import SyncerConfig
 from hf_diloco.storage.run_directory import RunDirectory

@@ -8,12 +8,12 @@ from functools import partial
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, World, train
 from ranked import RankedLearner
 from safetensors.torch import load_file
 from sharded_world import ShardedWorld
 from simulate import test_replay
+from support.children import DEADLINE_SECONDS, wait_until
 from torch import nn
 
 from hf_diloco.algorithm.codec import digest

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from children import wait_until
-from hub_models import download_model
 from huggingface_hub import constants
 from in_process_world import World, make_model
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import save_file
+from support.children import wait_until
+from support.hub_models import download_model
 from transformers import MixtralConfig, MixtralForCausalLM
 
 from hf_diloco.errors import DiLoCoWarning

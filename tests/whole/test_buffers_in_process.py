@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
 from in_process_world import World
+from support.children import DEADLINE_SECONDS
 from torch import nn
 
 pytestmark = pytest.mark.fast

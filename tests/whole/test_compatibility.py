@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 from in_process_world import World
-from released_interface import commands, parameters, variables
-from stored_runs import FIXTURES, RELEASES, unpack
+from support.released_interface import commands, parameters, variables
+from support.stored_runs import FIXTURES, RELEASES, unpack
 
 import hf_diloco
 from hf_diloco._deprecated import MOVED_MODULES, MOVED_NAMES

@@ -4,8 +4,8 @@ import os
 import shutil
 
 import pytest
-from children import wait_until
 from stored_world import StoredWorld
+from support.children import wait_until
 
 from hf_diloco import SyncerConfig
 from hf_diloco.cli.reset import reset

@@ -1,8 +1,8 @@
 """Tests that learners that departed long ago are summed up."""
 
 import pytest
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, leave_at
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.storage.saved_run import latest_run
 

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import World, make_model
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner import last_upload

@@ -5,10 +5,10 @@ import threading
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, World, make_model, parameters, train, wait_for_merges
 from sharded_world import ShardedWorld
 from simulate import test_replay
+from support.children import DEADLINE_SECONDS, wait_until
 from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app

@@ -12,9 +12,9 @@ from unittest import mock
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
-from in_process import InProcessHub
 from in_process_world import World, leave_at, make_model, parameters, train, wait_for_merges
+from support.children import DEADLINE_SECONDS, wait_until
+from support.in_process import InProcessHub
 from torch import nn
 
 from hf_diloco.algorithm.codec import encode

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import World, make_model, train
+from support.children import wait_until
 
 from hf_diloco.algorithm.codec import as_exact_bf16, decode
 from hf_diloco.protocol import messages as ms

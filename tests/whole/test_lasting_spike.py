@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from children import wait_until
+from support.children import wait_until
 from test_controls import start, stop
 
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice

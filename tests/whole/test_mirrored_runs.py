@@ -4,11 +4,11 @@ import threading
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import parameters, train
 from safetensors.torch import load_file
-from stored_runs import contents
 from stored_world import StoredWorld
+from support.children import wait_until
+from support.stored_runs import contents
 
 from hf_diloco import SyncerConfig
 from hf_diloco.links.port.learner_ids import LearnerIds

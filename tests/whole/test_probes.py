@@ -1,8 +1,8 @@
 """Tests that a link is measured before training starts."""
 
 import pytest
-from children import wait_until
 from in_process_world import World, make_model, train
+from support.children import wait_until
 
 pytestmark = pytest.mark.fast
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
-from faulty_links import FaultyHub
 from in_process_world import World, make_model, parameters, train, wait_for_merges
 from killable_world import KillableWorld, check_run
 from ranked import RankedLearner
+from support.children import DEADLINE_SECONDS, wait_until
+from support.faulty_links import FaultyHub
 from torch import nn
 
 from hf_diloco.protocol import messages as ms

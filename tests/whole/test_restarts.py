@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import RestartWorld, World, make_model, parameters, train, wait_for_merges
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import LearnerRefusedError

@@ -5,10 +5,10 @@ import threading
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import World, make_model, parameters, train
 from simulate import test_replay
 from stored_world import StoredWorld
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco.protocol.syncer.link_policy import LinkSteps
 from hf_diloco.protocol.syncer.traffic import Traffic

@@ -4,8 +4,8 @@ import threading
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
 from in_process_world import World, parameters, train
+from support.children import DEADLINE_SECONDS
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import World, make_model
 from safetensors.torch import load_file
+from support.children import wait_until
 
 from hf_diloco.cli.export import export
 from hf_diloco.monitoring.result import better_model_lines, saved_loss_line, time_lines

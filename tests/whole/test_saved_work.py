@@ -4,8 +4,8 @@ import copy
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import RestartWorld, make_model, parameters
+from support.children import wait_until
 
 from hf_diloco import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError

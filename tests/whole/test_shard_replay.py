@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import make_model, parameters
 from sharded_world import ShardedWorld
 from simulate import test_replay
+from support.children import wait_until
 
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.shards import fragments_of, owner_of

@@ -7,10 +7,10 @@ import threading
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS, wait_until
 from in_process_world import World
 from killable_world import check_run
 from sharded_world import ShardedWorld
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError

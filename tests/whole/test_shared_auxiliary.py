@@ -4,10 +4,10 @@ import threading
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import RestartWorld, World, make_model, train, wait_for_merges
 from peft import LoraConfig, get_peft_model
 from ranked import RankedLearner
+from support.children import wait_until
 from torch import nn
 
 from hf_diloco.errors import LearnerRefusedError

@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 import torch
-from children import wait_until
 from in_process_world import RestartWorld, World, make_model, parameters, train
 from ranked import RankedLearner
 from simulate import test_replay
+from support.children import wait_until
 
 from hf_diloco.protocol.messages import SetSchedule
 from hf_diloco.protocol.schedule import Schedule

@@ -2,8 +2,8 @@
 
 import pytest
 import typer
-from children import wait_until
 from in_process_world import World
+from support.children import wait_until
 
 from hf_diloco.cli.stop import stop
 from hf_diloco.storage.run_directory import RunDirectory

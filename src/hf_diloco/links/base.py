@@ -6,7 +6,7 @@ automatically. Messages that were in transit are lost, so callers must be able t
 
 Messages with a payload (even an empty one) arrive in order, but messages without a payload may overtake them. A message
 is delivered at most once, and only on the connection it was sent on. The network links and the in-process links in
-``tests/in_process.py`` pass the same contract tests.
+``tests/support/in_process.py`` pass the same contract tests.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class Efficiencies(NamedTuple):
 
 
 # A job belongs to the first row that admits it. The runs are those of speedup.py and larger_model.py in
-# benchmarks/quality, with which tests/test_speedup_benchmark.py compares this table.
+# benchmarks/quality, with which tests/benchmarking/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.88),
     Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.81),

@@ -4,8 +4,8 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from run_positions import position_at
 from simulate.test_virtual_run import Counting
+from support.run_positions import position_at
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec

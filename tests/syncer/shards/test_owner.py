@@ -6,7 +6,7 @@ import threading
 
 import pytest
 import torch
-from children import DEADLINE_SECONDS
+from support.children import DEADLINE_SECONDS
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.codec import encode

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tapes import merge_of, update
+from support.tapes import merge_of, update
 
 from hf_diloco import SyncerConfig
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines

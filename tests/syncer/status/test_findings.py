@@ -4,7 +4,7 @@ import time
 from html import escape
 
 import pytest
-from tapes import lines
+from support.tapes import lines
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines

@@ -1,0 +1,129 @@
+"""Tests that the speedup benchmark checks only current results, and that the manual shows the stored ones."""
+
+import importlib
+import re
+
+import pytest
+import torch
+from support.benchmark_runs import BENCHMARKS
+
+from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, efficiency_range
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.fixture
+def load(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS / "quality")
+    return importlib.import_module
+
+
+def test_manual_shows_the_stored_results(load):
+    speedup = load("speedup")
+    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", speedup.PAGE.read_text("utf-8")))
+    for name, table in speedup.tables(speedup.Runs(speedup.RESULTS)).items():
+        assert shown.get(name, "").strip() == table
+
+
+def test_readme_compares_all_situations_on_the_same_seeds(load):
+    speedup = load("speedup")
+    runs = speedup.Runs(speedup.RESULTS)
+    assert speedup.situations_table(runs) in speedup.README.read_text("utf-8")
+    assert {tuple(sorted(runs.stored(row.job))) for row in speedup.SITUATIONS.values()} == {(101, 102, 103)}
+
+
+def test_readme_says_what_sixteen_machines_cost_in_loss(load):
+    speedup = load("speedup")
+    runs = speedup.Runs(speedup.RESULTS)
+    job = speedup.SITUATIONS["Pre-training, 16 machines"].job
+    alone = runs.stored(job.recipe)
+    changes = [100 * (record.outcome.loss / alone[seed].outcome.loss - 1) for seed, record in runs.stored(job).items()]
+    assert f"{min(changes):.1f} to {max(changes):.1f} % higher in loss" in speedup.README.read_text("utf-8")
+
+
+def row_of_plan(job, outcome):
+    # Machines beyond the accumulation enlarge the batch, which leaves fewer steps.
+    num_steps = job.recipe.num_steps * min(job.accumulation / job.num_machines, 1)
+    return efficiency_range(job.num_machines, num_steps / outcome.mean_interval)
+
+
+def test_plan_shows_the_range_of_the_stored_results(load):
+    speedup, larger = load("speedup"), load("larger_model")
+    of_tiny = {row: [] for row in MEASURED_EFFICIENCIES}
+    runs = speedup.Runs(speedup.RESULTS)
+    for row in (row for row in speedup.ROWS if not row.job.is_ideal):
+        for record in runs.stored(row.job).values():
+            efficiency = row.score(record) / (1 if row.is_fleet else row.job.num_machines)
+            of_tiny[row_of_plan(row.job, record.outcome)].append(round(efficiency, 2))
+
+    of_larger = {row: [] for row in MEASURED_EFFICIENCIES}
+    stored = larger.Records(larger.RESULTS)
+    jobs, records = larger.runs(stored), larger.stored_runs(stored)
+    for name in larger.FLEETS:
+        outcome = records[name].outcome
+        efficiency = records["alone"].seconds_until(outcome.loss) / outcome.machine_seconds
+        of_larger[row_of_plan(jobs[name], outcome)].append(round(efficiency, 2))
+
+    measured = tuple(
+        row._replace(lowest=min(of_tiny[row] + of_larger[row]), highest=max(of_larger[row] or of_tiny[row]))
+        for row in MEASURED_EFFICIENCIES
+    )
+    assert measured == MEASURED_EFFICIENCIES
+
+
+def test_stamp_follows_imported_code_but_not_its_comments(load, tmp_path_factory):
+    stamps = load("source_stamp")
+
+    def stamp(imported, unused=""):
+        folder = tmp_path_factory.mktemp("source")
+        for name, text in {"script": "def main():\n import imported", "imported": imported, "unused": unused}.items():
+            (folder / f"{name}.py").write_text(text)
+        return stamps.source_stamp(stamps.files_used_by(folder / "script.py"))
+
+    assert stamp("x = 1") == stamp("'Text.'\nx=1  # Comment.", unused="y = 2") != stamp("x = 2")
+
+
+@pytest.mark.parametrize("is_baseline", [False, True])
+def test_baseline_depends_on_the_model_but_not_on_the_protocol(load, monkeypatch, is_baseline):
+    monkeypatch.setattr("quality_results.source_stamp", lambda files: {path.name for path in files})
+    names = load("quality_results").training_stamp.__wrapped__("speedup_runs.py", is_baseline=is_baseline)
+    assert names >= {"speedup_runs.py", "quality_tasks.py", "small_llama.c"}
+    assert ("link_policy.py" in names) != is_baseline
+
+
+def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, monkeypatch, tmp_path):
+    speedup, results = load("speedup"), load("speedup_results")
+    row = speedup.Row("Muon", speedup.Job(speedup.RECIPES["Muon"]))
+    source, speedups = "old", {True: [3, 3, 3], False: [2, 2, 2]}
+
+    def train_together(job, seed):
+        return results.Outcome(1.0, job.seconds_alone / speedups[job.uses_option][seed])
+
+    def check():
+        runs = speedup.Runs(tmp_path / "results.jsonl")
+        is_met = speedup.meets_target(row, runs, [0, 1, 2], compares=False)
+        return is_met, speedup.cells(row, runs)["Speedup (without `--recipe-learners`)"]
+
+    monkeypatch.setattr(results, "training_stamp", lambda _, is_baseline: source)
+    monkeypatch.setattr(results, "train_alone", lambda recipe, seed: results.Outcome(1.0, recipe.seconds))
+    monkeypatch.setattr(results, "train_together", train_together)
+    assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
+    speedups[True] = [1, 4, 1]
+    assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
+    source = "new"
+    assert check() == (False, "1.00 (2.00), 4.00 (2.00), 1.00 (2.00)")
+
+
+@pytest.mark.parametrize("are_shared", [False, True])
+def test_failures_follow_from_the_seed(load, are_shared):
+    failures = load("failures").Failures(mean_up_seconds=90, away_seconds=10, are_shared=are_shared)
+    periods = failures.periods(0, seed=1, until=100_000)
+    assert len(periods) == pytest.approx(1000, rel=0.1)
+    assert periods == failures.periods(0, 1, 100_000) != failures.periods(0, 2, 100_000)
+    assert (periods == failures.periods(1, 1, 100_000)) == are_shared
+
+
+def test_token_can_be_copied_only_after_the_same_pair_in_its_own_sequence(load):
+    tokens = torch.tensor([[1, 2, 1, 3, 1, 2, 2], [1, 2, 3, 4, 2, 3, 4]])
+    found = load("copying").can_be_copied(tokens[:, :-1], tokens[:, 1:])
+    assert found.int().tolist() == [[0, 0, 0, 0, 1, 0], [0, 0, 0, 0, 1, 1]]
