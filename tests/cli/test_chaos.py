@@ -9,13 +9,19 @@ from pathlib import Path
 import pytest
 from support.children import Process
 
+from hf_diloco.chaos.faults import KINDS
+
 TRAIN = Path(__file__).parent / "launched.py"
 
 
 @pytest.mark.distributed
 @pytest.mark.long
 def test_run_survives_every_fault_kind(tmp_path: Path) -> None:
-    """Inject each kind of fault once, and check that all tokens are accounted for and no processes are leaked."""
+    """Inject each default kind of fault, and check that all tokens are accounted for and no processes are leaked.
+
+    The seed is chosen so that the minute has exactly one fault of each kind. Faults overlap, so some find their target
+    already dead, which the report notes after their name.
+    """
     settings = ("--num-learners", 2, "--num-fragments", 4, "--sync-every", 4, "--link-timeout-seconds", 5)
     faults = ("--minutes", 1, "--every-seconds", 3, "--seed", 107, "--no-compare")
     command = [sys.executable, "-m", "hf_diloco.cli.main", "chaos", "--run-dir", tmp_path / "chaos", *settings, *faults]
@@ -26,7 +32,8 @@ def test_run_survives_every_fault_kind(tmp_path: Path) -> None:
     assert "Every token is accounted for." in output
     report = json.loads((tmp_path / "chaos" / "report.json").read_text())
     assert report["problems"] == []
-    assert len(report["faults"]) >= 19
+    injected = [fault["fault"].split()[0] for fault in report["faults"]]
+    assert sorted(injected) == sorted(f"{kind}:{target}" for kind, target in KINDS)
 
 
 @pytest.mark.distributed

@@ -296,18 +296,33 @@ def test_dispatched_batches_are_dealt_like_those_of_ddp_ranks(kind):
         assert source.spec.step_size == 6
 
 
-@pytest.mark.parametrize(("drop_last", "last"), [(False, [[40, 41]]), (True, [])])
-def test_last_dispatched_batch_is_padded_or_dropped(drop_last, last):
-    for rank in range(2):
-        source = describe(dispatched("stream", _drop_last=drop_last), rank=rank, num_ranks=2)
-        assert read_stream(source, (20, 23)) == [*last, [2 + 2 * rank, 3 + 2 * rank]]
+def own_batches(epoch):
+    """Return the batches of `OwnBatches` in an epoch. The positions of a lease count these batches."""
+    stream = OwnBatches()
+    stream.set_epoch(epoch)
+    return [batch["input_ids"].flatten().tolist() for batch in stream]
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_last_dispatched_batch_is_padded_or_dropped(drop_last):
+    """Two ranks share an odd number of batches, so both get the last one or neither, before the next epoch begins."""
+    first_epoch, second_epoch, num_ranks = own_batches(0), own_batches(1), 2
+    assert len(first_epoch) % num_ranks == 1
+    last_position = len(first_epoch) - 1
+    lease = (last_position, last_position + 1 + num_ranks)
+    last = [] if drop_last else [first_epoch[-1]]
+    for rank in range(num_ranks):
+        source = describe(dispatched("stream", _drop_last=drop_last), rank=rank, num_ranks=num_ranks)
+        assert read_stream(source, lease) == [*last, second_epoch[rank]]
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_stream_of_batches_follows_the_epoch(num_ranks):
     loader = dispatched("stream")
     source = describe(loader, num_ranks=num_ranks)
-    assert read_stream(source, (21, 21 + num_ranks)) == [[2, 3]]
+    first_epoch, second_epoch = own_batches(0), own_batches(1)
+    assert second_epoch[0] != first_epoch[0]
+    assert read_stream(source, (len(first_epoch), len(first_epoch) + num_ranks)) == [second_epoch[0]]
     assert describe(loader, num_ranks=num_ranks).first_items == source.first_items
 
 

@@ -21,6 +21,8 @@ pytestmark = pytest.mark.fast
 
 CHAT = [{"role": "user", "content": "a"}]
 DATE = "2001-02-03"
+# A rank must stop waiting for the date before rank 0 stops waiting for it, which PyTorch does after 30 minutes.
+MAX_WAIT_MINUTES = 25
 
 
 @pytest.fixture
@@ -115,15 +117,24 @@ def test_rank_0_passes_its_date_on(ask, store, monkeypatch, caplog, source):
 
 
 @pytest.mark.parametrize("lacks", ["token", "route"])
-@pytest.mark.parametrize(("num_minutes", "arrives"), [(25, True), (26, False)])
+@pytest.mark.parametrize(
+    ("num_minutes", "arrives"), [(2, True), (MAX_WAIT_MINUTES, True), (MAX_WAIT_MINUTES + 1, False)]
+)
 def test_second_node_waits_for_a_slow_rank_0(ask, store, monkeypatch, caplog, lacks, num_minutes, arrives):
+    """A rank that cannot ask the syncer waits until rank 0 publishes the date, or warns and uses today's."""
     monkeypatch.setenv("RANK", "1")
     if lacks == "token":
         monkeypatch.delenv("HF_DILOCO_TOKEN")
     else:
         ask.side_effect = ConnectionRefusedError()
     store.read.side_effect = [None] * num_minutes + [DATE]
-    assert (render() == DATE) == arrives
+    began_on = date.today().isoformat()
+    text = render()
+    if arrives:
+        assert text == DATE
+    else:
+        assert began_on <= text <= date.today().isoformat()
+    assert run_date.time.sleep.call_count == min(num_minutes, MAX_WAIT_MINUTES)
     assert ("the same HF_DILOCO_RUN_DATE" in caplog.text) == (not arrives)
 
 

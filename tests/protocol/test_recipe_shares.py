@@ -56,11 +56,18 @@ def test_scaling_is_capped_and_never_raises_the_momentum():
     assert [scaling_for(growth) for growth in (0.25, 1, 4, 100)] == [(0.5, 0.5, 1), (1, 1, 1), (2, 2, 4), (2, 2, 4)]
 
 
-@pytest.mark.parametrize(("recipe_learners", "num_read"), [(1, 400), (2, 800)])
-def test_warm_up_covers_the_examples_of_the_recipe(recipe_learners, num_read):
-    own = DataSpec("text", "random", 4800, 8, num_epochs=1)
-    schedule = Schedule(num_datasets=1, recipe_steps=600 / recipe_learners)
-    assert by_epochs(schedule, own, num_read=num_read, global_step=6, phases=(100, 0)).schedule_step == 50
+@pytest.mark.parametrize("recipe_learners", [1, 2])
+@pytest.mark.parametrize("recipe_step", [1, 50, 100])
+def test_warm_up_covers_the_examples_of_the_recipe(recipe_learners, recipe_step):
+    """The warm-up is at the step at which the recipe has read as many examples, whatever the run's global step."""
+    num_examples, batch_size, warmup_steps = 4800, 8, 100
+    recipe_batch_size = recipe_learners * batch_size
+    own = DataSpec("text", "random", num_examples, batch_size, num_epochs=1)
+    schedule = Schedule(num_datasets=1, recipe_steps=num_examples / recipe_batch_size)
+    num_read = recipe_step * recipe_batch_size
+    for global_step in (0, recipe_step // 8, 2 * recipe_step):
+        position = by_epochs(schedule, own, num_read=num_read, global_step=global_step, phases=(warmup_steps, 0))
+        assert position.schedule_step == recipe_step
 
 
 @pytest.mark.parametrize(("recipe_learners", "num_learners", "interval"), [(None, 8, 24), (1, 1, 24), (1, 2, 10)])
