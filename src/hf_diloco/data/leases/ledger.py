@@ -44,7 +44,8 @@ class DataLedger:
         self._expired: set[int] = set()  # learners whose positions may be leased to others
         # Learners that may still hold positions which others have been given. Any reader of a saved state may be one.
         self._returned = set(self._readers)
-        self._joined: set[int] = set()  # since the syncer started; other readers may have been replaced long ago
+        # Learners that have joined since the syncer started. A saved state may also list learners that are long gone.
+        self._joined: set[int] = set()
         self._replaced: dict[int, Reader] = {}  # by learner, its previous process, whose last update may yet be merged
         self._maps = {name: _position_map(data) for name, data in self._datasets.items()}
         # Learners whose last request was denied because others would be done with the data sooner.

@@ -103,7 +103,9 @@ class LearnerState:
         self._priority_operations: dict[OperationKind, Operation] = {}  # operations that precede all others, in order
         self._reset = _Reset.NONE
         self._next_schedule: ms.SetSchedule | None = None
-        self._min_global_step = 0.0  # part of every later schedule, since a replay only applies the last one of a step
+        # The global step to which the clock must advance after a pause or a cut link. Every later schedule repeats it,
+        # because a replay applies only the last schedule of each step, and would otherwise miss the advance.
+        self._min_global_step = 0.0
         self.values_request = ms.SendValues()
         self.must_evaluate = False
         self.best_score: float | None = None  # of the run's previous evaluations

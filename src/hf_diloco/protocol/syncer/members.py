@@ -107,7 +107,8 @@ class Member:
     absent_because: str = ""  # why it last disconnected
     has_successor: bool = False  # another id has joined in its absence; see `Members.predecessor_of`
     released_at: float = 0.0
-    awaited_until: float = -math.inf  # if it lost its connection while it fetched the final parameters
+    # If its link breaks while it downloads the final parameters, the syncer waits for its return until this time.
+    awaited_until: float = -math.inf
     global_step: int = 0
     steps: int = 0
     step_seconds: float = 1.0

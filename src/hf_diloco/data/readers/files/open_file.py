@@ -47,7 +47,8 @@ class Example(NamedTuple):
 
     offset: int
     value: Any
-    num_rows: float  # of the mixture that went into it, on average
+    # The average number of source rows per example, which packing or filtering changes. Mixing weights count rows.
+    num_rows: float
 
 
 class OpenFile:

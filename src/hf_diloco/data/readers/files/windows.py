@@ -58,8 +58,9 @@ class Windows:
         self._open_file = open_file
         self._findings = findings
         self._ends = ends
-        self._files: dict[int, _File] = {}  # by base, in the order in which they were first leased
-        self._lengths: dict[int, int] = {}  # by base, of the files that ended last
+        # The key of a file is `Lease.base`, the position of its first example in one epoch.
+        self._files: dict[int, _File] = {}  # the leased files, in the order of their first leases
+        self._lengths: dict[int, int] = {}  # the number of examples in each file that has recently ended
         self._num_received = self._turn = 0
         self._is_starved = False
 
