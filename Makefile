@@ -72,7 +72,7 @@ suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on th
 		$(addprefix tests/distributed/test_,faults.py syncer_kills.py shard_kills.py chaos_network.py)
 	$(RUN) pytest -rP --show-capture=stdout tests/cli/check_mixed_chaos.py
 
-suite-old-tapes: $(STAMP)  ## record runs with release 0.2.0 and replay them; needs the git history
+suite-old-tapes: $(STAMP)  ## record runs with earlier releases and replay them; needs the git history
 	$(RUN) pytest tests/cli/check_old_tapes.py
 
 suite-old-programs: venv-long  ## the last release's examples and conformance tests; needs the git history and Hub models

@@ -13,8 +13,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_diloco.algorithm.damping import MIN_RATE_FACTOR, Damping
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.orthogonalize import wide_matrices
+from hf_diloco.algorithm.rules.default import MIN_RATE_FACTOR
 from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 

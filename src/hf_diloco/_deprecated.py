@@ -17,7 +17,9 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 # A former module, and the modules that now hold its contents.
 MOVED_MODULES: dict[str, list[str]] = {
+    "algorithm.balance": ["algorithm.rules.retired"],
     "algorithm.state_average": ["algorithm.auxiliary_average"],
+    "algorithm.step_rule": ["algorithm.rules.default"],
     "chaos.island": ["chaos.network"],
     "chaos.storm": ["chaos.injector"],
     "cli.guarded": ["cli.guard"],
@@ -62,7 +64,7 @@ MOVED_MODULES: dict[str, list[str]] = {
     "core.messages": ["protocol.messages"],
     "core.open_rounds": ["protocol.syncer.open_rounds"],
     "core.orthogonalize": ["algorithm.orthogonalize"],
-    "core.outer": ["algorithm.outer"],
+    "core.outer": ["legacy.outer"],
     "core.own_fragment": ["protocol.learner.local_fragment"],
     "core.pace": ["protocol.pace"],
     "core.participation": ["protocol.syncer.participation"],
@@ -227,6 +229,7 @@ MOVED_MODULES: dict[str, list[str]] = {
 }
 # Single names that were renamed or left their module.
 MOVED_NAMES = {
+    "algorithm.outer.OuterOptimizer": "legacy.outer.OuterOptimizer",
     "chaos.faults.storm": "chaos.faults.fault_schedule",
     "chaos.report.judge": "chaos.report.build_report",
     "chaos.report.unaccounted": "chaos.report.accounting_errors",
@@ -239,6 +242,7 @@ MOVED_NAMES = {
     "cli.options.script_words": "cli.options.script_command",
     "cli.shared.settings.script_words": "cli.options.script_command",
     "core.data_bookmark.write_bookmark": "legacy.data.write_bookmark",
+    "core.orthogonalize.is_classifier": "algorithm.rules.retired.is_classifier",
     "core.own_fragment.Cut": "protocol.learner.local_fragment.PendingUpdate",
     "core.own_fragment.OwnFragment": "protocol.learner.local_fragment.LocalFragment",
     "core.own_fragment.Settled": "protocol.learner.local_fragment.AppliedVersion",

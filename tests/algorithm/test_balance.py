@@ -2,10 +2,10 @@
 
 import pytest
 import torch
+from support.outer_steps import OuterSteps
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
-from hf_diloco.algorithm.balance import measure_balance, relative_rank
-from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.algorithm.rules.retired import measure_balance, relative_rank
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.kernels.fused import FusedArithmetic
@@ -31,11 +31,10 @@ LEVEL = float(SINGULAR_VALUES.square().mean().sqrt())  # of all of them after or
 )
 def test_singular_values_of_the_step(arithmetic, name, num_learners, weight, cosine, dominant, weak):
     layout = FragmentLayout.build({name: (32, 32)}, 1)
-    (fragment,) = layout.fragments
     value, update = torch.full((1024,), weight), SINGULAR_VALUES.diag().flatten()
-    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig(merge="balanced"))
-    optimizer.load_state_dict({"value": 1e-6 * cosine * update})  # too short to change the direction
-    arithmetic.step_and_publish(fragment, optimizer, update, num_learners, value.clone(), "bf16")
+    outer = OuterSteps(value, layout, SyncerConfig(merge="balanced"), arithmetic)
+    outer.optimizer.load_state_dict({"momentum": 1e-6 * cosine * update})  # too short to change the direction
+    outer.step(update, num_learners)
     expected = torch.tensor([dominant] + [weak] * 31).float().diag()
     torch.testing.assert_close(weight - value.view(32, 32), expected, rtol=0, atol=1e-3)
 
@@ -44,12 +43,11 @@ def test_singular_values_of_the_step(arithmetic, name, num_learners, weight, cos
 @pytest.mark.parametrize(("size", "boost"), [(0.05, 1.5), (0.5, 1.0)])
 def test_all_directions_of_an_adapter_get_the_same_boost(arithmetic, size, boost):
     layout = FragmentLayout.build({"factor": (8, 512)}, 1)
-    (fragment,) = layout.fragments
     value, update = torch.ones(4096), (SINGULAR_VALUES[:8, None] * torch.eye(8, 512)).flatten()
     update *= size * value.norm() / update.norm()
-    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig(merge="balanced"))
-    optimizer.load_state_dict({"value": update})
-    arithmetic.step_and_publish(fragment, optimizer, update.clone(), 4, value.clone(), "bf16")
+    outer = OuterSteps(value, layout, SyncerConfig(merge="balanced"), arithmetic)
+    outer.optimizer.load_state_dict({"momentum": update})
+    outer.step(update, 4)
     torch.testing.assert_close(1 - value, boost * update)
 
 

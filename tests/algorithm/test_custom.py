@@ -1,7 +1,9 @@
 """Tests for custom outer optimizers and merge rules, and for when the kernels may replace the reference code."""
 
+import runpy
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -10,9 +12,11 @@ from support.children import DEADLINE_SECONDS
 from whole.in_process_world import World
 
 from hf_diloco import Run, SyncerConfig
-from hf_diloco.algorithm.codec import Encoded, encode, slabs
-from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.codec import Encoded, encode
 from hf_diloco.algorithm.recipe import check_custom_parts
+from hf_diloco.algorithm.rules.base import OuterStep
+from hf_diloco.algorithm.rules.default import DefaultRule
 from hf_diloco.cli.factories import import_factory
 from hf_diloco.core.factories import register
 from hf_diloco.core.fragments import FragmentLayout
@@ -213,8 +217,31 @@ def test_kernels_agree_with_the_unedited_algorithm(settings):
     assert state.arithmetic.name != "tensor"
 
 
-def test_kernels_do_not_bypass_an_edited_outer_step(monkeypatch, caplog):
-    monkeypatch.setattr(OuterOptimizer, "moved_slabs", lambda self, *_, **__: slabs(self._values["value"]))
+def test_isoloco_example_gives_the_mean_update_equal_singular_values():
+    isotropic = runpy.run_path(Path(__file__).parents[2] / "examples" / "isoloco.py")["isotropic"]
+    layout = FragmentLayout.build({"weight": (6, 9), "bias": (6,)}, 1)
+    config = SyncerConfig(merge=named(isotropic), outer_lr=1.0)
+    check_custom_parts(SMALL, config)
+    state, updates = GlobalState(layout, config), random(2, 60)
+    merge(state, updates.clone())
+    mean = (updates[0] + 2 * updates[1]) / 3
+    weight, bias = sorted(layout.fragments[0].slices, key=lambda part: -part.num_parameters)
+    found, expected = (one.narrow(0, weight.offset, 54).view(6, 9) for one in (-state.values[0], mean))
+    torch.testing.assert_close(torch.linalg.svdvals(found), torch.linalg.svdvals(expected).mean().expand(6))
+    torch.testing.assert_close(-state.values[0].narrow(0, bias.offset, 6), mean.narrow(0, bias.offset, 6))
+
+
+def test_kernels_run_an_edited_rule(monkeypatch):
+    monkeypatch.setattr(DefaultRule, "step", lambda *_: OuterStep(lr=0.0))
+    state = GlobalState(LARGE, SyncerConfig())
+    state.compile_kernels()
+    merge(state, random(2, LARGE.num_parameters))
+    assert not state.values[0].any()
+    assert state.arithmetic.name != "tensor"
+
+
+def test_kernels_do_not_bypass_an_edited_stage(monkeypatch, caplog):
+    monkeypatch.setattr(Arithmetic, "orthogonalize_", lambda _, step, *__: step.zero_())
     state = GlobalState(LARGE, SyncerConfig())
     state.compile_kernels()
     merge(state, random(2, LARGE.num_parameters))

@@ -1,9 +1,9 @@
 import pytest
 import torch
+from support.outer_steps import OuterSteps
 
 from hf_diloco.algorithm.codec import decode, encode
 from hf_diloco.algorithm.orthogonalize import orthogonalize_
-from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import WIRE_FORMATS, config_from_stored
 
@@ -111,10 +111,7 @@ def test_result_is_independent_of_thread_count():
 def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_orthogonal):
     update, value = random(8, 20), torch.zeros(160)
     layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
-    optimizer = OuterOptimizer.for_fragment(
-        value, layout.fragments[0], layout, config_from_stored({"outer_boost": 0, **settings})
-    )
-    optimizer.step({"value": update.flatten().clone()}, num_learners)
+    OuterSteps(value, layout, config_from_stored({"outer_boost": 0, **settings})).step(update.flatten(), num_learners)
     assert torch.allclose(-value.view(8, 20), by_svd(update) if is_orthogonal else update, atol=1e-4)
 
 
@@ -132,8 +129,7 @@ def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_o
 def test_auto_gives_a_classifier_an_orthogonalized_step_with_the_full_boost(settings, num_learners, head, factor):
     update, value = random(8, 20), torch.zeros(160)
     layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
-    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, config_from_stored(settings))
-    optimizer.step({"value": update.flatten().clone()}, num_learners)
+    OuterSteps(value, layout, config_from_stored(settings)).step(update.flatten(), num_learners)
     assert torch.allclose(-value.view(8, 20), factor * (by_svd(update) if num_learners > 1 else update), atol=2e-4)
 
 

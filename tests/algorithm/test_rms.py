@@ -3,11 +3,11 @@
 import peft
 import pytest
 import torch
+from support.outer_steps import OuterSteps
 from torch import nn
 from torch.nn.functional import normalize
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
-from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.kernels.fused import FusedArithmetic
@@ -42,10 +42,8 @@ def orthogonalized(boost):
 
 
 def outer_step(arithmetic, layout, value, update, num_learners=4, **settings):
-    (fragment,) = layout.fragments
     moved = value.clone()
-    optimizer = OuterOptimizer.for_fragment(moved, fragment, layout, SyncerConfig(**settings))
-    arithmetic.step_and_publish(fragment, optimizer, update.clone(), num_learners, value.clone(), "bf16")
+    OuterSteps(moved, layout, SyncerConfig(**settings), arithmetic).step(update, num_learners)
     return value - moved
 
 
@@ -115,10 +113,10 @@ def test_momentum_grows_with_the_steps_since_the_previous_merge(num_steps, momen
 
 def test_adapter_does_not_follow_its_earlier_updates(arithmetic):
     layout = FragmentLayout.build({"factor": (2, 64)}, 1, adapters=["factor"])
-    (fragment,), value = layout.fragments, torch.ones(128)
-    optimizer = OuterOptimizer.for_fragment(value, fragment, layout, SyncerConfig())
+    value = torch.ones(128)
+    outer = OuterSteps(value, layout, SyncerConfig(), arithmetic)
     for update in torch.eye(2, 128):
-        arithmetic.step_and_publish(fragment, optimizer, update / 100, 4, value.clone(), "bf16")
+        outer.step(update / 100, 4)
     assert value[:3].tolist() == pytest.approx([1 - FULL_BOOST / 100] * 2 + [1])
 
 

@@ -1,13 +1,20 @@
 """Tests the arithmetic of damped merges against its equations."""
 
+import threading
+
 import pytest
 import torch
+from support.merge_scenarios import stored
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.matrix_shapes import typical_width
-from hf_diloco.algorithm.whitening import add_momentum_, whiten_
+from hf_diloco.algorithm.merged_update import MergedUpdate
+from hf_diloco.algorithm.rules.base import Context
+from hf_diloco.algorithm.rules.default import DefaultRule
+from hf_diloco.algorithm.threads import run_tasks
+from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.kernels.pool import Pool
@@ -73,11 +80,37 @@ def test_result_does_not_depend_on_the_threads(block_rows):
     assert torch.equal(whitened(matrix, block_rows, map_tasks=Pool(3).map), whitened(matrix, block_rows))
 
 
+@pytest.mark.parametrize("has_run_pytorch", [False, True])
+def test_threads_of_a_pool_use_one_thread_each(has_run_pytorch):
+    pool, barrier, previous = Pool(3), threading.Barrier(3), torch.get_num_threads()
+
+    def count_threads(_):
+        barrier.wait(timeout=60)  # so that each thread takes one task
+        return torch.get_num_threads()
+
+    torch.set_num_threads(2)
+    try:
+        if has_run_pytorch:
+            assert list(pool.map(count_threads, range(3))) == [2, 2, 2]
+        assert run_tasks(count_threads, range(3), pool.map) == [1, 1, 1]
+        assert torch.get_num_threads() == 2
+    finally:
+        torch.set_num_threads(previous)
+
+
+def damp_vector_(delta, buffer, rate_factor, num_steps):
+    """Run the stages of a damped step on a vector, which whitening leaves as it is."""
+    layout = FragmentLayout.build({"bias": delta.shape}, 1)
+    update = MergedUpdate(layout.fragments[0], delta, torch.ones_like(delta), buffer, Arithmetic())
+    context = Context(num_learners=4, num_steps=num_steps, damping=Damping(rate_factor, 64))
+    DefaultRule(update.fragment, layout, stored(revision=3)).step(update, context)
+
+
 @pytest.mark.parametrize("earlier_length", [1e-3, 1e3])
 @pytest.mark.parametrize(("num_steps", "momentum"), [(12, 0.25), (24, 0.5), (100, 0.5)])
 def test_momentum_changes_only_the_direction(earlier_length, num_steps, momentum):
     delta, buffer = torch.tensor([2.0, 0.0]), torch.tensor([0.0, earlier_length])
-    add_momentum_(delta, buffer, 0.75, num_steps)
+    damp_vector_(delta, buffer, 0.75, num_steps)
     direction = torch.tensor([1 + momentum, momentum**2])
     assert_close(delta, 2 * direction / direction.norm())
     assert_close(buffer, torch.tensor([2, 2 * momentum]))
@@ -85,7 +118,7 @@ def test_momentum_changes_only_the_direction(earlier_length, num_steps, momentum
 
 def test_zero_update_stays_zero():
     delta, buffer = torch.zeros(4), torch.zeros(4)
-    add_momentum_(delta, buffer, 0.5, 24)
+    damp_vector_(delta, buffer, 0.5, 24)
     assert delta.tolist() == buffer.tolist() == [0] * 4
 
 

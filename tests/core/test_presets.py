@@ -3,10 +3,10 @@ from functools import partial
 
 import pytest
 import torch
+from support.outer_steps import OuterSteps
 
 from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.merge import MergeAccumulator
-from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.given_settings import minimal_settings
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
@@ -55,8 +55,8 @@ def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
 )
 def test_outer_step_size_depends_on_settings(given, num_learners, length):
     layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.tensor([0, 0, 1e4])
-    optimizer = OuterOptimizer.for_fragment(value, layout.fragments[0], layout, SyncerConfig(**given))
-    optimizer.step({"value": torch.tensor([1.0, 1, 0])}, num_learners)  # small enough for the whole boost
+    update = torch.tensor([1.0, 1, 0])  # small enough for the whole boost
+    OuterSteps(value, layout, SyncerConfig(**given)).step(update, num_learners)
     assert value.tolist() == pytest.approx([-length, -length, 1e4])
 
 

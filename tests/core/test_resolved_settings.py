@@ -165,7 +165,7 @@ def test_resetting_the_outer_optimizer_undoes_what_it_implied(resume, is_old):
 
 def test_resume_changes_no_other_explicit_or_default_setting(resume):
     assert resume(SyncerConfig(outer_lr=0.7, merge="rda"), outer_lr="auto").merge == "rda"
-    assert replace(resume(DEFAULT, outer_lr=0.5), outer_lr=1.0) == DEFAULT
+    assert replace(resume(DEFAULT, outer_lr=0.5), outer_lr=1.0) == SyncerConfig(damping="off")
 
 
 def test_implied_settings_are_announced():

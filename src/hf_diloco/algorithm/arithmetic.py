@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,10 +14,19 @@ from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.algorithm import codec
 from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, Slabs, slabs
-from hf_diloco.algorithm.merge import MergeAccumulator, row_norms
-from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.merge import MergeAccumulator, row_norms, squared_norm
+from hf_diloco.algorithm.orthogonalize import orthogonalize_
+from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
+
+
+class Term(NamedTuple):
+    """A multiple of a flat vector, which an outer step subtracts from the global value."""
+
+    vector: Tensor
+    factor: float
 
 
 @contextmanager
@@ -66,27 +76,46 @@ class Arithmetic:
         """Return a :class:`~hf_diloco.algorithm.merge.MergeAccumulator`."""
         return MergeAccumulator(fragment, merge, buffer)
 
-    @exact_denormals()
-    def step_and_publish(
+    def orthogonalize_(
         self,
+        step: Tensor,
         fragment: Fragment,
-        outer: OuterOptimizer,
-        merged: Tensor,
-        num_learners: int,
-        published: Tensor,
         wire_format: str,
-        scale: float = 1.0,
+        min_gain: float = 0.0,
+        skipped: Container[str] | None = None,
+    ) -> None:
+        """Orthogonalize in place, like :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`."""
+        orthogonalize_(step, fragment, wire_format, min_gain, skipped)
+
+    def whiten_(self, step: Tensor, fragment: Fragment, damping: Damping) -> None:
+        """Whiten in place, like :func:`~hf_diloco.algorithm.whitening.whiten_`."""
+        whiten_(step, fragment, damping)
+
+    def add_to_momentum_(self, delta: Tensor, buffer: Tensor, momentum: float) -> tuple[float, float]:
+        """Compute b ← μ b + Δ in ``buffer``, and return the squared norms of Δ and of Δ + μ b."""
+        own_squares = both_squares = 0.0
+        scratch = codec.new_slab(delta)
+        for step, mean in zip(slabs(delta), slabs(buffer), strict=True):
+            mean.mul_(momentum).add_(step)
+            own_squares += squared_norm(step)
+            both_squares += squared_norm(torch.add(step, mean, alpha=momentum, out=scratch[: len(step)]))
+        return own_squares, both_squares
+
+    @exact_denormals()
+    def descend_and_publish(
+        self, value: Tensor, terms: Sequence[Term], published: Tensor, wire_format: str
     ) -> tuple[Tensor, str]:
-        """Take the outer step and update ``published``, the copy of the global parameters that learners have.
+        """Subtract ``terms`` from the global ``value``, and update ``published``, the copy that learners have.
 
         The difference between the new global parameters and ``published`` is quantized and added to ``published``.
-        Returns the encoded difference and the new checksum of ``published``. ``merged`` may be overwritten.
+        Returns the encoded difference and the new checksum of ``published``.
         """
         scratch = codec.new_slab(published)
         difference = new_buffer(codec.encoded_size(len(published), wire_format), torch.uint8)
-        moved = outer.moved_slabs({"value": merged}, num_learners, scale)
-        parts = zip(moved, slabs(published), codec.encoded_slabs(difference, wire_format), strict=True)
-        for true, known, encoded in parts:
+        outputs = slabs(value), slabs(published), codec.encoded_slabs(difference, wire_format)
+        for true, known, encoded, *vectors in zip(*outputs, *(slabs(term.vector) for term in terms), strict=True):
+            for vector, term in zip(vectors, terms, strict=True):
+                true.sub_(vector, alpha=term.factor)
             codec.encode_slab(torch.sub(true, known, out=scratch[: len(known)]), wire_format, encoded)
             known.add_(codec.decode_slab(encoded, wire_format, scratch[: len(known)]))
         return difference, codec.digest(published)

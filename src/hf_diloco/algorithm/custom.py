@@ -13,11 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hf_diloco.algorithm.arithmetic import Arithmetic, exact_denormals
 from hf_diloco.algorithm.codec import Slabs, slabs
 from hf_diloco.algorithm.merge import MergeAccumulator
-from hf_diloco.algorithm.orthogonalize import single_thread
-from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.algorithm.outer import Descent
 from hf_diloco.algorithm.packed_state import pack, unpack
+from hf_diloco.algorithm.rules.base import Context
+from hf_diloco.algorithm.threads import single_thread
 from hf_diloco.core.factories import Factory, registered
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
@@ -64,14 +66,13 @@ class CustomAccumulator(MergeAccumulator):
         return self._sum
 
 
-class CustomOuterOptimizer(OuterOptimizer):
+class CustomOuterOptimizer:
     """Updates a fragment's flat ``value`` with the optimizer that the function ``name`` creates.
 
     All methods raise ``ConfigError`` if that optimizer fails or breaks its contract.
     """
 
     def __init__(self, value: Tensor, fragment: Fragment, name: str) -> None:
-        super().__init__({"value": value}, lr=1.0)
         self._value = value
         self._fragment = fragment
         self._name = name
@@ -80,16 +81,14 @@ class CustomOuterOptimizer(OuterOptimizer):
         self._parameters: list[Tensor] = []
         self._initial_groups: list[dict[str, Any]] = []
 
-    def moved_slabs(
-        self, pseudogradients: Mapping[str, Tensor], num_learners: int = 1, scale: float = 1.0
-    ) -> Iterator[Tensor]:
-        """Take one step with the pseudogradient as the gradient, and return the chunks of the updated parameters."""
-        self._check(pseudogradients, "pseudogradient")
+    @exact_denormals()
+    def step(self, arithmetic: Arithmetic, merged: Tensor, context: Context) -> Descent:
+        """Take one step with the merged pseudogradient as the gradient. Nothing is left to subtract afterwards."""
         # Scaling the gradient instead of the step would have no effect on an adaptive optimizer.
-        before = None if scale == 1 else self._value.clone()
+        before = None if context.scale == 1 else self._value.clone()
         with _user_code("outer_optimizer", self._name), single_thread():
             optimizer = self._optimizer or self._create()
-            gradients = _shaped(pseudogradients["value"], self._fragment)
+            gradients = _shaped(merged, self._fragment)
             for parameter, gradient in zip(self._parameters, gradients, strict=True):
                 parameter.grad = gradient.clone()  # the optimizer may keep it, but its buffer is reused
             optimizer.step()
@@ -98,8 +97,8 @@ class CustomOuterOptimizer(OuterOptimizer):
                 parameter.data = view.copy_(parameter.data)  # some optimizers assign a new tensor to `data`
             _require_finite(self._value)
             if before is not None:
-                self._value.lerp_(before, 1 - scale)
-        return iter(slabs(self._value))
+                self._value.lerp_(before, 1 - context.scale)
+        return Descent()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the optimizer's state. Options are included only if it changed them, so a resume may edit the rest."""

@@ -13,14 +13,14 @@ keeps the dominant directions longer.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import torch
 from torch import Tensor
 
 from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS, matrix_shape
+from hf_diloco.algorithm.threads import single_thread
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 
 _BATCH_VALUES = 1 << 18  # processed at a time, or one block if that is larger; bounds the scratch memory
@@ -28,23 +28,6 @@ _BATCH_VALUES = 1 << 18  # processed at a time, or one block if that is larger; 
 # that of int4-even the error of a mean of two.
 _NOISE_FLOORS = {"fp32": 0.0, "bf16": 0.003, "int8": 0.015, "int4": 0.25, "int2": 0.4, "int4-even": 0.1}
 _MIN_FLOOR = 0.01  # relative to a block's root mean square singular value; covers the fp32 rounding of Y Yᵀ
-# The names of task heads in Transformers, PEFT, timm and torchvision.
-_TASK_HEAD = re.compile(r"(^|\.)(classifier|classification_head|score|qa_outputs)\.|^(timm_model\.)?(head|fc)\.")
-
-
-def is_classifier(parameter_names: Iterable[str]) -> bool:
-    """Return whether a model with these trainable parameters has a classification head."""
-    return any(map(_TASK_HEAD.search, parameter_names))
-
-
-def is_orthogonalized(merge: str, parameter_names: Iterable[str], outer_boost: float = 0.0) -> bool:
-    """Return whether a merge rule orthogonalizes the updates of a model with these trainable parameters.
-
-    Only `auto`, the rule of runs that releases up to 0.5 started, depends on the names.
-    """
-    if merge == "auto":
-        return outer_boost > 0 or not is_classifier(parameter_names)
-    return merge in ("rms", "balanced", "orthogonal")
 
 
 def orthogonalize_(
@@ -104,20 +87,6 @@ def split_rows(matrix: Tensor, num_rows: int, batch_size: int) -> Iterator[Tenso
         yield from torch.split(matrix[: num_blocks * num_rows].view(num_blocks, num_rows, -1), batch_size)
     if num_left:
         yield matrix[None, -num_left:]
-
-
-@contextmanager
-def single_thread() -> Iterator[None]:
-    """Temporarily limit BLAS to one thread, so that rounding does not depend on the thread count."""
-    num_threads = torch.get_num_threads()
-    if num_threads == 1:
-        yield
-        return
-    torch.set_num_threads(1)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(num_threads)
 
 
 def wide_matrices(step: Tensor, part: FragmentSlice) -> tuple[Tensor, ...]:

@@ -15,8 +15,6 @@ import math
 from collections.abc import Mapping
 from typing import Protocol
 
-from hf_diloco.core.factories import is_factory_name
-
 
 class Work(Protocol):
     """The amount of training in an update."""
@@ -54,11 +52,3 @@ def share_of_step(increments: Mapping[int, Work], rates: Mapping[int, float]) ->
     num_tokens = sum(update.tokens for update in increments.values())
     mean_steps = sum(update.tokens * update.steps for update in increments.values()) / num_tokens
     return min(earned_steps / (math.fsum(rates.values()) * mean_steps), 1.0)
-
-
-def step_scale(share: float, merge: str) -> float:
-    """Return the factor of the outer step for a round with the share s: √s for RDA, and s for any other rule.
-
-    RDA keeps the length of one update. Parts that are mostly independent add up to it by their squares.
-    """
-    return share if merge == "average" or is_factory_name(merge) else math.sqrt(share)

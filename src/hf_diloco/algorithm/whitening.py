@@ -1,6 +1,6 @@
 """Whitening of damped updates, which lengthens the weak directions of each matrix and shortens the dominant ones.
 
-Each matrix is split along its shorter side into blocks Y. With the rate factor c of damping.py,
+Each matrix is split along its shorter side into blocks Y. With the factor c of the learners' rate,
 
     Y ← c Y + (g - c) (1 + λ) (G + λ I)⁻¹ Y        G is Y Yᵀ divided by the mean of its diagonal, and λ = 0.2
 
@@ -17,43 +17,21 @@ most of the time in large blocks. The cost per parameter is proportional to the 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.damping import Damping
-from hf_diloco.algorithm.merge import squared_norm
-from hf_diloco.algorithm.orthogonalize import single_thread, split_rows, wide_matrices
-from hf_diloco.algorithm.step_rule import FULL_MOMENTUM_STEPS
+from hf_diloco.algorithm.orthogonalize import split_rows, wide_matrices
+from hf_diloco.algorithm.threads import MapTasks, run_tasks, single_thread
 from hf_diloco.core.fragments import Fragment
-
-MapTasks = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
 
 _RIDGE = 0.2  # λ
 _SHARE_EXPONENT = 0.25
-_MIN_NORM = 1e-18  # Quotients of norms above this stay within the range of fp32.
 # These sizes determine the rounding, so they must not depend on the number of threads.
 _TASK_ROWS = 256
 _TASK_COLUMNS = 512
-
-
-def add_momentum_(delta: Tensor, buffer: Tensor, rate_factor: float, num_steps: float) -> None:
-    """Update the flat ``buffer`` b, and replace the pseudogradient ``delta`` of ``num_steps`` steps with u."""
-    momentum = math.sqrt(1 - rate_factor) * min(num_steps / FULL_MOMENTUM_STEPS, 1.0)
-    length = _norm(delta)
-    decay = momentum * length / max(_norm(buffer), _MIN_NORM)
-    for step, mean in zip(slabs(delta), slabs(buffer), strict=True):
-        mean.mul_(decay).add_(step)
-        step.add_(mean * momentum)
-    delta.mul_(length / max(_norm(delta), _MIN_NORM))
-
-
-def _norm(flat: Tensor) -> float:
-    return math.sqrt(sum(map(squared_norm, slabs(flat))))
 
 
 def whiten_(step: Tensor, fragment: Fragment, damping: Damping, map_tasks: MapTasks = map) -> None:
@@ -78,14 +56,14 @@ def _whiten_blocks_(batches: list[Tensor], min_gain: float, gain: float, map_tas
         for blocks, gram in zip(batches, grams, strict=True)
         for first_row in range(0, blocks.shape[1], _TASK_ROWS)
     ]
-    list(map_tasks(_fill_band, bands))
-    factors = list(map_tasks(_factorize, grams))
+    run_tasks(_fill_band, bands, map_tasks)
+    factors = run_tasks(_factorize, grams, map_tasks)
     tiles = [
         (columns, factor)
         for blocks, factor in zip(batches, factors, strict=True)
         for columns in torch.split(blocks, _TASK_COLUMNS, dim=2)
     ]
-    list(map_tasks(partial(_solve_, min_gain=min_gain, gain=gain), tiles))
+    run_tasks(partial(_solve_, min_gain=min_gain, gain=gain), tiles, map_tasks)
 
 
 def _fill_band(band: tuple[Tensor, Tensor, int]) -> None:

@@ -7,6 +7,7 @@ link plans, the event tape and the status name only the format.
 
 from __future__ import annotations
 
+from hf_diloco.core.revisions import REVISIONS
 from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 
 _REVISED = {"int4": "int4-even"}
@@ -16,7 +17,8 @@ ENCODINGS = (*_FORMATS, *WIRE_FORMATS)
 
 def has_original_encodings(config: SyncerConfig) -> bool:
     """Return whether a run was started by a release up to 0.10, or follows the paper, whose int4 is E3M0."""
-    return config.revision == 1 or config.preset == "paper" or config.on_arrival == "overwrite"
+    follows_paper = config.preset == "paper" or config.on_arrival == "overwrite"
+    return follows_paper or not REVISIONS[config.revision].has_revised_encodings
 
 
 def encoding_of(wire_format: str, config: SyncerConfig) -> str:

@@ -68,11 +68,11 @@ def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
     """
     values = config_to_dict(config)
     given: dict[str, Any] = {"preset": config.preset} if config.preset else {}
+    names = [name for name in DEFAULTS if name != "damping"]  # which follows from the others unless it is given
     for _ in range(2):  # the first pass may add an outer optimizer setting, which changes other defaults
         implied = config_to_dict(config_from_dict(given))
-        given |= {name: values[name] for name in DEFAULTS if values[name] != implied[name]}
+        given |= {name: values[name] for name in names if values[name] != implied[name]}
     reproduced = config_from_dict(given)
-    fixed = [name for name in DEFAULTS if reproduced.is_automatic(name) and not config.is_automatic(name)]
-    if "outer_boost" in given_settings(config):  # Even its default value turns off damping.
-        fixed.append("outer_boost")
+    fixed = [name for name in names if reproduced.is_automatic(name) and not config.is_automatic(name)]
+    fixed += [name for name in ("outer_boost", "damping") if name in given_settings(config)]  # Each decides on damping.
     return given | {name: values[name] for name in fixed}

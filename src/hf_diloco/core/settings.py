@@ -16,6 +16,7 @@ import msgspec
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.factories import is_factory_name, with_named_factories
+from hf_diloco.core.revisions import NEWEST_REVISION
 from hf_diloco.errors import ConfigError, Setting
 
 # Block layout of each wire format in algorithm.codec: (values per block, bytes per block).
@@ -29,7 +30,7 @@ MAY_CHANGE = (
     "max_quarantined", "max_skipped_fraction",
     "syncer_shards", "rollback_window_seconds", "mirror", "mirror_every_seconds",
     "sync_every", "wire_format", "merge", "outer_lr", "outer_momentum", "outer_boost", "total_steps",
-    "total_tokens", "lr_scale", "recipe_batch_size",
+    "total_tokens", "lr_scale", "recipe_batch_size", "damping",
 )  # fmt: skip
 
 
@@ -66,15 +67,16 @@ AUTO = "auto"  # as the value of a setting, selects its default
 NOT_GIVEN = "not_given"  # the key under which stored settings list those that the user did not set
 LEGACY = "legacy"  # the key under which they list those with `_Source.LEGACY`
 REVISION = "revision"  # the key under which they store `SyncerConfig.revision`
-_NEWEST_REVISION = 3
 # The run adapts these settings while they are left at their defaults.
 ADAPTIVE = (
     "num_fragments", "sync_every", "expected_learners", "wire_format", "finish_wait_seconds",
     "checkpoint_every_seconds", "max_open_rounds",
 )  # fmt: skip
 OUTER_SETTINGS = ("outer_lr", "outer_momentum", "outer_optimizer")
+EXPLICIT_STEP_SETTINGS = ("outer_lr", "outer_momentum", "outer_boost")  # Giving one turns off damping.
 # An outer optimizer that the user configures runs as specified, without the additions of the default.
 IMPLIED_BY_OUTER_SETTINGS = {"merge": "rda", "outer_boost": 0.0, "weight_decay_exponent": 0.0}
+# algorithm/rules/ has a class for each.
 MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced", "rms")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
@@ -174,8 +176,14 @@ class SyncerConfig:
     outer_boost: float = _setting(
         _DefaultRate(1.0),
         "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The default merge rule "
-        "uses less, and no boost for large updates. Any explicit value turns off the damping of large updates. "
-        "If outer_lr or outer_momentum is given, the default is 0.",
+        "uses less, and no boost for large updates. The default is 1, or 0 if outer_lr or outer_momentum is given. "
+        "Any explicit value turns off damping.",
+    )
+    damping: str = _setting(
+        _DefaultText(AUTO),
+        "auto or off. If updates are large, damping lowers the learners' learning rate, and makes up for it in the "
+        "outer step. It is part of the default merge rule. Any explicit outer_lr, outer_momentum or outer_boost also "
+        "turns it off.",
     )
     wire_format: str = _setting(
         _DefaultText("bf16"),
@@ -292,6 +300,7 @@ class SyncerConfig:
     def __post_init__(self, origin: dict[str, _Choice] | None) -> None:
         arguments = with_named_factories({name: getattr(self, name) for name in DEFAULTS})
         choices = _resolve(without_auto(arguments)) if origin is None else _replace(origin, arguments)
+        choices["damping"] = _choose_damping(choices)
         vars(self).update({name: choices[name].value for name in DEFAULTS}, _origin=choices)
         self._validate()
 
@@ -299,7 +308,9 @@ class SyncerConfig:
         vars(self).update(state)
         if "_origin" in state:
             # A config that a release up to 0.10 has pickled equals one that is created with the same arguments.
-            state["_origin"].setdefault(REVISION, _Choice(_NEWEST_REVISION, _Source.DERIVED))
+            state["_origin"].setdefault(REVISION, _Choice(NEWEST_REVISION, _Source.DERIVED))
+            state["_origin"]["damping"] = _choose_damping(state["_origin"])
+            vars(self)["damping"] = state["_origin"]["damping"].value
             # Pickle does not keep the identity of a float, on which `_replace` relies.
             vars(self)["outer_boost"] = state["_origin"]["outer_boost"].value
 
@@ -325,6 +336,7 @@ class SyncerConfig:
         require(self, "merge", is_rule, f"one of {', '.join(MERGE_RULES)}, or module:function")
         if self.outer_optimizer is not None:
             self._validate_custom_optimizer()
+        require(self, "damping", self.damping in (AUTO, "off"), "auto or off")
         require(self, "on_arrival", self.on_arrival in ("carry", "overwrite"), "carry or overwrite")
         require(self, "wire_format", self.wire_format in WIRE_FORMATS, "one of " + ", ".join(WIRE_FORMATS))
         require(self, "local_mix", 0 <= self.local_mix < 1, "at least 0 and below 1")
@@ -416,7 +428,7 @@ ACCEPT_AUTO = {*MAY_CHANGE, *ADAPTIVE} - {"mirror", "total_steps", "recipe_batch
 
 def shown_default(name: str) -> Any:
     """Return a setting's default as the user would pass it, which is "auto" if no other value has the same effect."""
-    return AUTO if name in (*ADAPTIVE, "outer_lr") else DEFAULTS[name]
+    return AUTO if name in (*ADAPTIVE, "outer_lr", "outer_boost") else DEFAULTS[name]
 
 
 def is_auto(name: str, value: Any) -> bool:
@@ -427,11 +439,12 @@ def is_auto(name: str, value: Any) -> bool:
 def without_auto(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the explicit settings of a new run, for which "auto" is the same as omitting a setting.
 
-    The exception is ``merge="auto"``, which selects the default rule even if other settings imply another one.
+    The exceptions are ``merge`` and ``damping``, which then have their default even if other settings imply another.
     """
     explicit = {name: value for name, value in given.items() if not is_auto(name, value)}
-    if is_auto("merge", given.get("merge")):
-        explicit["merge"] = _plain("merge", DEFAULTS["merge"])
+    for name in ("merge", "damping"):
+        if is_auto(name, given.get(name)) and not isinstance(given[name], _DefaultText):
+            explicit[name] = _plain(name, DEFAULTS[name])
     return explicit
 
 
@@ -441,7 +454,7 @@ def _resolve(arguments: Mapping[str, Any]) -> dict[str, _Choice]:
     choices = {name: _read_argument(name, default) for name, default in DEFAULTS.items()}
     for name, value in with_implied_settings(given).items():
         choices[name] = _Choice(value, _Source.GIVEN if name in given else _Source.DERIVED)
-    return choices | {REVISION: _Choice(_NEWEST_REVISION, _Source.DERIVED)}
+    return choices | {REVISION: _Choice(NEWEST_REVISION, _Source.DERIVED)}
 
 
 def _replace(origin: dict[str, _Choice], arguments: Mapping[str, Any]) -> dict[str, _Choice]:
@@ -458,6 +471,20 @@ def _replace(origin: dict[str, _Choice], arguments: Mapping[str, Any]) -> dict[s
         return choices
     given = {name: value for name, (value, source) in choices.items() if source is _Source.GIVEN}
     return _resolve(given) | {REVISION: origin[REVISION]}
+
+
+def _choose_damping(choices: Mapping[str, _Choice]) -> _Choice:
+    """Choose the value of ``damping`` that is in effect. Unless the user has set it, it follows the other settings."""
+    own = choices.get("damping")  # missing in a config that release 0.12 or earlier has pickled
+    is_given = own is not None and own.source is _Source.GIVEN
+    if own is not None and is_given and own.value != AUTO:
+        return own
+    explicit = [name for name in EXPLICIT_STEP_SETTINGS if choices[name].source is _Source.GIVEN]
+    has_other_step = any(choices[name].value != DEFAULTS[name] for name in ("merge", "on_arrival", *explicit))
+    if has_other_step or (explicit and not is_given):
+        # A new string, since `_replace` tells a copied value from the caller's "off" by its identity.
+        return _Choice(_plain("damping", _DefaultText("off")), _Source.DERIVED)
+    return _Choice(AUTO, _Source.GIVEN if is_given else _Source.DEFAULT)
 
 
 def _read_argument(name: str, value: Any) -> _Choice:
@@ -499,11 +526,6 @@ def given_settings(config: SyncerConfig) -> dict[str, Any]:
 def has_legacy_decay(config: SyncerConfig) -> bool:
     """Return whether learners scale the weight decay of the same optimizers as release 0.5."""
     return _choices(config)["weight_decay_exponent"].source is _Source.LEGACY
-
-
-def num_clipped_together(config: SyncerConfig, num_learners: int) -> int:
-    """Return the M of algorithm/clipping.py. With most merge rules, each learner clips by itself."""
-    return num_learners if config.merge in ("rms", "balanced") else 1
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -571,8 +593,8 @@ def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
         if not isinstance(values.get(key, []), list):
             raise ConfigError(f"{key} must be a list of settings, not {values[key]!r}.")
     revision = values.get(REVISION, 1)
-    if revision not in range(1, _NEWEST_REVISION + 1):
-        raise ConfigError(f"{REVISION} must be between 1 and {_NEWEST_REVISION}, not {revision!r}.")
+    if revision not in range(1, NEWEST_REVISION + 1):
+        raise ConfigError(f"{REVISION} must be between 1 and {NEWEST_REVISION}, not {revision!r}.")
     settings = with_implied_settings(_settings_in(values))  # a run that predates outer_boost has none
     if NOT_GIVEN in values and LEGACY in values:
         not_given, legacy = values[NOT_GIVEN], values[LEGACY]
@@ -585,7 +607,7 @@ def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
         value, source = _read_argument(name, settings.get(name, default))
         if name in legacy:
             source = _Source.LEGACY
-        elif name in not_given:
+        elif name in not_given or (name == "damping" and name not in settings):  # which release 0.13 added
             source = _Source.DEFAULT if _is_equal(value, default) and name not in preset else _Source.DERIVED
         choices[name] = _Choice(value, source)
     return _from_choices(choices)

@@ -19,11 +19,12 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.algorithm import codec, orthogonalize
-from hf_diloco.algorithm.arithmetic import Arithmetic, exact_denormals
+from hf_diloco.algorithm.arithmetic import Arithmetic, Term, exact_denormals
 from hf_diloco.algorithm.codec import BLOCK_VALUES, Encoded, Slabs
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS
 from hf_diloco.algorithm.merge import MergeAccumulator, Operation, PerRow, count_rows, fits_fp32
-from hf_diloco.algorithm.outer import OuterOptimizer, length_ratio
+from hf_diloco.algorithm.threads import run_tasks
 from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
@@ -182,49 +183,6 @@ class FusedArithmetic(Arithmetic):
 
         self._run(run, size, [_Operand.of(encoded, size), _Operand(total, size, is_written=True)], span_values=size)
 
-    @exact_denormals()
-    def step_and_publish(
-        self,
-        fragment: Fragment,
-        outer: OuterOptimizer,
-        merged: Tensor,
-        num_learners: int,
-        published: Tensor,
-        wire_format: str,
-        scale: float = 1.0,
-    ) -> tuple[Tensor, str]:
-        if type(outer) is not OuterOptimizer:  # the kernels implement only the built-in step
-            return super().step_and_publish(fragment, outer, merged, num_learners, published, wire_format, scale)
-        size = fragment.num_parameters
-        delta = _Operand(merged, size)
-        step = outer.begin_step("value", num_learners, scale, merged)
-        if step.damping:
-            whiten_(merged, fragment, step.damping, self._pool.map)
-        if step.orthogonalizes:
-            self.orthogonalize_(merged, fragment, outer.upload_format, step.min_gain, step.skipped)
-        buffer = None if step.buffer is None else _Operand(step.buffer, size, is_written=True)
-        lr = float(step.lr)
-        momentum = float(step.momentum)
-
-        def update_momentum(span: _Span, *arrays: Any) -> PerRow:
-            squares = np.zeros(2)
-            blockwise.update_momentum(span.num_blocks, *arrays, momentum, squares)
-            return squares
-
-        if buffer is not None:
-            squares = np.sum([*self._map(update_momentum, size, [delta, buffer])], axis=0)
-            lr *= length_ratio(*squares) if step.keeps_length else 1.0
-
-        def publish(span: _Span, *arrays: Any) -> _Span:
-            if not blockwise.step_and_publish(span.num_blocks, *arrays, wire_format, -lr, -lr * momentum):
-                raise ValueError(codec.NOT_FINITE)
-            return span
-
-        difference = new_buffer(codec.encoded_size(size, wire_format), torch.uint8)
-        written = [_Operand(tensor, size, is_written=True) for tensor in (step.value, published)]
-        operands = [delta, buffer, *written, _Operand(difference, size, wire_format, is_written=True)]
-        return difference, _digest(published, self._map(publish, size, operands))
-
     def orthogonalize_(
         self,
         step: Tensor,
@@ -233,13 +191,47 @@ class FusedArithmetic(Arithmetic):
         min_gain: float = 0.0,
         skipped: Container[str] | None = None,
     ) -> None:
-        """Orthogonalize in place, like :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`."""
         assert step.is_contiguous()
         assert step.dtype == torch.float32
         batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS, skipped)]
-        with orthogonalize.single_thread():
-            for _ in self._pool.map(functools.partial(_equalize_, wire_format=wire_format, min_gain=min_gain), batches):
-                pass
+        run_tasks(functools.partial(_equalize_, wire_format=wire_format, min_gain=min_gain), batches, self._pool.map)
+
+    def whiten_(self, step: Tensor, fragment: Fragment, damping: Damping) -> None:
+        whiten_(step, fragment, damping, self._pool.map)
+
+    def add_to_momentum_(self, delta: Tensor, buffer: Tensor, momentum: float) -> tuple[float, float]:
+        def run(span: _Span, *arrays: Any) -> PerRow:
+            squares = np.zeros(2)
+            blockwise.update_momentum(span.num_blocks, *arrays, float(momentum), squares)
+            return squares
+
+        size = len(delta)
+        operands = _Operand(delta, size), _Operand(buffer, size, is_written=True)
+        own_squares, both_squares = np.sum([*self._map(run, size, operands)], axis=0)
+        return own_squares, both_squares
+
+    @exact_denormals()
+    def descend_and_publish(
+        self, value: Tensor, terms: Sequence[Term], published: Tensor, wire_format: str
+    ) -> tuple[Tensor, str]:
+        if len(terms) not in (1, 2):  # the kernel subtracts an update and optionally a momentum
+            return super().descend_and_publish(value, terms, published, wire_format)
+        size = len(value)
+        vectors: list[_Operand | None] = [_Operand(term.vector, size) for term in terms]
+        factors = [-float(term.factor) for term in terms]
+        if len(terms) == 1:
+            vectors.append(None)
+            factors.append(0.0)
+
+        def run(span: _Span, *arrays: Any) -> _Span:
+            if not blockwise.step_and_publish(span.num_blocks, *arrays, wire_format, *factors):
+                raise ValueError(codec.NOT_FINITE)
+            return span
+
+        difference = new_buffer(codec.encoded_size(size, wire_format), torch.uint8)
+        written = [_Operand(tensor, size, is_written=True) for tensor in (value, published)]
+        operands = [*vectors, *written, _Operand(difference, size, wire_format, is_written=True)]
+        return difference, _digest(published, self._map(run, size, operands))
 
     def _run(
         self, run: Callable[..., None], num_values: int, operands: Sequence[_Operand | None], span_values: int = 0

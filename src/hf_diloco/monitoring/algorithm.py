@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.given_settings import implied_settings
 from hf_diloco.core.settings import OUTER_SETTINGS, SyncerConfig, given_settings
 
@@ -53,9 +54,9 @@ def _rules(config: SyncerConfig) -> str:
 
 
 def _merges(config: SyncerConfig) -> str:
-    parts = [
-        "merge rule of release 0.5 (--merge auto updates it)" if config.merge == "auto" else f"{config.merge} merge"
-    ]
+    parts = [rule_of(config).notice or f"{config.merge} merge"]
+    if rule_of(config).damps and config.damping == "off":
+        parts.append("no damping")
     if config.on_arrival == "overwrite":
         parts.append("overwrite on arrival")
     if not config.weight_decay_exponent:

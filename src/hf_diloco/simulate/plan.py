@@ -12,9 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from hf_diloco.algorithm.codec import encoded_size
-from hf_diloco.algorithm.damping import may_damp
 from hf_diloco.algorithm.matrix_shapes import typical_width
-from hf_diloco.algorithm.orthogonalize import is_orthogonalized
+from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
 from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
@@ -24,7 +23,7 @@ from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.crashes import REMEMBERED_STEPS, expected_max_interval
-from hf_diloco.protocol.syncer.damper import COST_RATIO, llama_width, merge_budget_seconds
+from hf_diloco.protocol.syncer.damper import COST_RATIO, llama_width, may_damp, merge_budget_seconds
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow
@@ -315,7 +314,7 @@ class Needs:
 
     def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
         """Return the time needed to merge the updates of all learners for one fragment."""
-        orthogonalizes = is_orthogonalized(self.config.merge, self.layout.shapes, self.config.outer_boost)
+        orthogonalizes = rule_of(self.config).orthogonalizes(self.config, self.layout.shapes)
         cost = cpu.cost(self.upload_format, orthogonalizes=orthogonalizes and self.num_learners > 1)
         size = self.layout.num_parameters / self._num_fragments
         journal = self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE / cpu.cores

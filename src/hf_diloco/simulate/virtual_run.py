@@ -22,7 +22,7 @@ from hf_diloco import timebase
 from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.algorithm.matrix_shapes import typical_width
-from hf_diloco.algorithm.orthogonalize import is_orthogonalized
+from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
@@ -93,7 +93,7 @@ class VirtualRun(Agenda):
         self._merger = Worker(self)
         if stands_for is not None:
             self._hello = replace(self._hello, stands_for=int(stands_for.num_parameters))
-            orthogonalizes = len(models) > 1 and is_orthogonalized(config.merge, models[0].shapes, config.outer_boost)
+            orthogonalizes = len(models) > 1 and rule_of(config).orthogonalizes(config, models[0].shapes)
             self._costs = stands_for.costs(self._hello.size_factor, config.wire_format, orthogonalizes=orthogonalizes)
         self._width_factor = real_width(self._hello) / max(typical_width(models[0].shapes.values()), 1)
         self.run_spec = RunSpec.from_first(config, 0, self._hello)

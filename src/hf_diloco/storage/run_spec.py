@@ -12,6 +12,7 @@ import msgspec
 
 from hf_diloco._deprecated import moved_method, renamed
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
+from hf_diloco.core.revisions import REVISIONS
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
@@ -252,7 +253,7 @@ def layout_of(
         if config.preset != "paper":
             num_parameters = round(size_factor * sum(math.prod(shape) for shape in shapes.values()))
             num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
-            if config.revision > 2:
+            if REVISIONS[config.revision].splits_small_models:
                 num_small = min(num_parameters // _MIN_SMALL_FRAGMENT_PARAMETERS, _MAX_SMALL_FRAGMENTS)
                 num_fragments = max(num_fragments, num_small)
         num_needed = max(config.syncer_shards, min_num_fragments(shapes.values(), size_factor))

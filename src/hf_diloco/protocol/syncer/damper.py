@@ -1,6 +1,6 @@
 """Chooses the learners' rate factor from the size of their updates, and the blocks that the syncer has time to whiten.
 
-The equations are in algorithm/damping.py and algorithm/whitening.py.
+The equations are in algorithm/rules/default.py.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import statistics
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from hf_diloco.algorithm.damping import Damping, may_damp, rate_factor_for
+from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.matrix_shapes import BLOCK_ROWS, typical_width
+from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.syncer.member_states import Connection
@@ -47,6 +48,15 @@ class _Fragment:
     pace: tuple[float, float] = (0.0, 0.0)  # the interval, and the seconds of a step
     has_time: bool = True  # for damping
     wanted_factor: float | None = None
+
+
+def may_damp(config: SyncerConfig, width: int, *, has_adapter: bool, uses_muon: bool) -> bool:
+    """Return whether a run's settings, model and optimizer allow damping.
+
+    Adapters and narrow matrices have little to whiten, and the updates of Muon are white already.
+    """
+    is_wanted = rule_of(config).damps and config.damping != "off"
+    return is_wanted and not (has_adapter or uses_muon) and width > BLOCK_ROWS
 
 
 def llama_width(num_parameters: int) -> float:
@@ -133,7 +143,7 @@ class Damper:
         if not self._suits_learners() or measures.size is None or not fragment.size_correction:
             return
         self._count_steps(outer_step)
-        fragment.wanted_factor = rate_factor_for(measures.size * fragment.size_correction)
+        fragment.wanted_factor = rule_of(self._config).rate_factor(measures.size * fragment.size_correction)
         factors = [one.wanted_factor or self._wanted_factor for one in self._fragments]
         level = math.log(statistics.median(factors), _LEVEL)
         if abs(level - self._level) > (_HYSTERESIS if self._level else _FIRST_LEVEL):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from hf_diloco.core.settings import SyncerConfig, num_clipped_together
+from hf_diloco.algorithm.rules import rule_of
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied, SetSchedule
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.protocol.syncer.damper import Damper
@@ -147,6 +148,7 @@ class Schedules:
             self._members.work.num_learners if config.is_automatic("expected_learners") else config.expected_learners
         )
         damping_factor = self._damper.rate_factor if self._damper else 1.0
+        rule = rule_of(config)
         wanted = adaptation._replace(
             progress=run.progress,
             progress_per_step=run.progress_per_step,
@@ -158,8 +160,8 @@ class Schedules:
             rate_factor=adaptation.rate_factor * config.lr_scale * damping_factor,
             damping_factor=damping_factor,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
-            num_clipped_together=num_clipped_together(config, num_learners),
-            keeps_gradient_norm=float(config.merge == "rms" and num_learners > 1),
+            num_clipped_together=num_learners if rule.clips_together else 1,
+            keeps_gradient_norm=float(rule.keeps_gradient_norm and num_learners > 1),
             stands_by=float(learner_id in self._members and self._members[learner_id].stands_by),
         )
         return wanted if self._recipe is None else self._recipe.adapt(learner_id, wanted)

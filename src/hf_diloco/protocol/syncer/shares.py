@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from hf_diloco.algorithm.divergence import share_of_diverged
-from hf_diloco.algorithm.weighting import share_of_step, step_scale
+from hf_diloco.algorithm.rules import rule_of
+from hf_diloco.algorithm.weighting import share_of_step
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Update, Version
 from hf_diloco.protocol.syncer.member_states import Connection
@@ -66,7 +67,7 @@ class WorkShares:
         # Learners that have left or finished lack a rate, but have taken their part of the step already.
         merged_share = num_tokens / (num_tokens + num_missed)
         part_left = merged_share / max(share, merged_share)
-        scale = step_scale(share, self._config.merge) * part_left
+        scale = rule_of(self._config).step_scale(share) * part_left
         return Shares(work.num_learners, scale * (1 - diverged_share), diverged_share)
 
     def _work(self, updates: Mapping[int, Update]) -> CombinedWork:

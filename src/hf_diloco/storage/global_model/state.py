@@ -13,17 +13,17 @@ from torch import Tensor
 
 from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.algorithm import recipe
-from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.arithmetic import Arithmetic, Term
 from hf_diloco.algorithm.arrival import rebased
 from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, encoded_size
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import average_in_
 from hf_diloco.algorithm.grid import encode_exactly, round_to_grid_
 from hf_diloco.algorithm.merge import MergeAccumulator
-from hf_diloco.algorithm.outer import OuterOptimizer
+from hf_diloco.algorithm.outer import Descent
+from hf_diloco.algorithm.rules.base import Context
 from hf_diloco.algorithm.weighting import token_weight, update_weight
 from hf_diloco.core.encodings import ENCODINGS, encoding_of, noise_encoding_of
-from hf_diloco.core.factories import is_factory_name
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import SyncerConfig
@@ -134,7 +134,7 @@ class GlobalState:
         self.digests = [""] * len(sizes)
         self.versions = [Version(incarnation, 0)] * len(sizes)
         self.merged: list[dict[int, str]] = [{} for _ in sizes]  # each learner's last merged update
-        self.update_sizes: list[float | None] = [None] * len(sizes)  # of the last merges; see algorithm/step_rule.py
+        self.update_sizes: list[float | None] = [None] * len(sizes)  # of the last merges; see `Rule.size`
         self.gate = FragmentGate()
         self._previous: list[Tensor | None] = [None] * len(sizes)  # previous published value, for `overwrite`
         self.differences = [RecentDifferences(size) for size in sizes]
@@ -151,8 +151,8 @@ class GlobalState:
     def compile_kernels(self) -> None:
         """Compile the kernels that this run needs, if any, by merging a tiny model.
 
-        The kernels are copies of the code in ``algorithm/``, and would bypass an edit of it. If their result differs,
-        this state stops using them.
+        The kernels are copies of single stages in ``algorithm/``, and would bypass an edit of one. If their result
+        differs, this state stops using them.
         """
         if self.arithmetic.name == Arithmetic.name:
             return
@@ -167,8 +167,7 @@ class GlobalState:
 
     def _merge_sample(self, arithmetic: Arithmetic) -> Tensor:
         """Return the parameters of a tiny model after two merges with the built-in parts of this run."""
-        rule = "average" if is_factory_name(self._config.merge) else self._config.merge
-        config = replace(self._config, merge=rule, outer_optimizer=None)
+        config = recipe.without_custom_parts(self._config)
         sample = GlobalState(FragmentLayout.build(_WARM_UP_SHAPES, 1), config)
         sample.arithmetic = arithmetic
         size = sample.num_owned_parameters
@@ -225,8 +224,10 @@ class GlobalState:
     def new_accumulator(
         self, fragment_index: int, buffer: Tensor | None = None, *, is_diverged: bool = False
     ) -> MergeAccumulator:
-        rule = "average" if is_diverged else self._configs[fragment_index].merge
-        return recipe.new_accumulator(self.arithmetic, self.layout.fragments[fragment_index], rule, buffer)
+        fragment = self.layout.fragments[fragment_index]
+        if is_diverged:
+            return self.arithmetic.new_accumulator(fragment, "average", buffer)
+        return recipe.new_accumulator(self.arithmetic, fragment, self._configs[fragment_index], buffer)
 
     def weight(self, update: Update) -> float:
         """Return the weight of an update within its round."""
@@ -271,28 +272,29 @@ class GlobalState:
             damping: The choices for updates that were trained at a lowered rate.
         """
         num_learners, scale, diverged_share = shares or Shares(len(updates))
-        value, outer = self.values[fragment_index], self._outer[fragment_index]
-        if merged is None:
-            assert diverged is not None
-            merged, scale = diverged, diverged_share
-            outer = OuterOptimizer({"value": value}, lr=1.0, momentum=0.0)  # `average_in_` as an outer step
-        elif diverged is not None:
-            average_in_(value, diverged, diverged_share)
-        published = self.published[fragment_index]
-        if self._config.on_arrival == "overwrite":
-            self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
-        fragment = self.layout.fragments[fragment_index]
+        value, published = self.values[fragment_index], self.published[fragment_index]
         configured = self._configs[fragment_index].wire_format
         formats = formats or Formats(configured, configured)
+        if merged is None:
+            assert diverged is not None
+            descent = Descent((Term(diverged, diverged_share),))  # `average_in_`, in the same pass as the broadcast
+        else:
+            if diverged is not None:
+                average_in_(value, diverged, diverged_share)
+            context = Context(
+                num_learners=num_learners,
+                scale=scale,
+                num_steps=max(version.outer_step - self.versions[fragment_index].outer_step, 0),
+                outer_step=version.outer_step,
+                upload_encoding=noise_encoding_of(formats.upload, self._config),
+                damping=damping,
+            )
+            descent = self._outer[fragment_index].step(self.arithmetic, merged, context)
+        if self._config.on_arrival == "overwrite":
+            self._previous[fragment_index] = new_buffer(len(published)).copy_(published)
         encoding = encoding_of(formats.download, self._config)
-        outer.upload_format = noise_encoding_of(formats.upload, self._config)
-        outer.outer_step = version.outer_step
-        outer.damping = damping
-        outer.num_inner_steps = max(version.outer_step - self.versions[fragment_index].outer_step, 0)
-        difference, new_digest = self.arithmetic.step_and_publish(
-            fragment, outer, merged, num_learners, published, encoding, scale
-        )
-        self.update_sizes[fragment_index] = outer.update_size
+        difference, new_digest = self.arithmetic.descend_and_publish(value, descent.terms, published, encoding)
+        self.update_sizes[fragment_index] = descent.update_size
         self.differences[fragment_index].add(self.versions[fragment_index], difference, encoding)
         self.note_merge(fragment_index, FragmentInfo(version, new_digest, dict(updates)))
 
@@ -418,9 +420,7 @@ class GlobalState:
     def live_tensors(self, fragment_index: int) -> dict[str, Tensor]:
         """Return a fragment's tensors without copying them. Other threads must first lock it with :attr:`gate`."""
         tensors = {"value": self.values[fragment_index], "published": self.published[fragment_index]}
-        for name, tensor in self._outer[fragment_index].state_dict().items():
-            tensors["momentum" if name == "value" else name] = tensor
-        return tensors
+        return tensors | self._outer[fragment_index].state_dict()
 
     def save_fragment(self, fragment_index: int) -> SavedFragment:
         """Return a consistent copy of one fragment."""
@@ -436,8 +436,6 @@ class GlobalState:
         self.values[fragment_index].copy_(saved.tensors["value"])
         self.published[fragment_index].copy_(saved.tensors["published"])
         outer_state = {name: tensor for name, tensor in saved.tensors.items() if name not in ("value", "published")}
-        if "momentum" in outer_state:
-            outer_state["value"] = outer_state.pop("momentum")
         self._outer[fragment_index].load_state_dict(outer_state)
         self.digests[fragment_index] = saved.digest
         self.versions[fragment_index], self.merged[fragment_index] = saved.version, dict(saved.merged)

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.model_notes import ModelNotes
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
@@ -21,7 +22,6 @@ from hf_diloco.syncer.status.accounting import Account
 from hf_diloco.syncer.status.scores import describe_kept, describe_score
 
 _EVALUATION_HEADING = "\n## Evaluation\n"
-_MERGE_RULES = {"rda": "radial-directional average", "rms": "average in which each row keeps its typical length (rms)"}
 
 
 def run_facts(
@@ -65,7 +65,7 @@ def run_facts(
         "fragments": f"{config.num_fragments}{interval}",
         "outer optimizer": config.outer_optimizer
         or f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}{boost}",
-        "merge rule": _MERGE_RULES.get(config.merge, config.merge),
+        "merge rule": rule_of(config).description or config.merge,
         "steps taken during a merge": "kept" if config.on_arrival == "carry" else "overwritten",
         "wire format": wire_format,
     }

@@ -3,8 +3,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hf_diloco.algorithm.outer import OuterOptimizer
 from hf_diloco.legacy.merge import pseudogradient, radial_directional_average
+from hf_diloco.legacy.outer import OuterOptimizer
 
 pytestmark = pytest.mark.fast
 

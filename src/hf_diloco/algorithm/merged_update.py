@@ -1,0 +1,89 @@
+"""The merged update of one fragment, with the stages that a merge rule can apply to it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from torch import Tensor
+
+from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.codec import slabs
+from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.merge import squared_norm
+from hf_diloco.core.fragments import Fragment, FragmentSlice
+from hf_diloco.core.memory import new_buffer
+
+_NUM_SAMPLES = 8192  # estimates a norm without a pass over the fragment
+_MIN_NORM = 1e-18  # Quotients of norms above this stay within the range of fp32.
+
+
+@dataclass
+class MergedUpdate:
+    """A merged pseudogradient Δ, which the stages change in place. All tensors are flat and in fp32.
+
+    Attributes:
+        fragment: The shapes of the tensors within the flat vectors.
+        delta: Δ, which points from the learners' parameters back to those that they started from.
+        value: The global value Θ. Only the step that the rule returns changes it.
+        momentum: The buffer b of the outer momentum, or None if it is empty.
+        arithmetic: The implementation of the costly stages.
+    """
+
+    fragment: Fragment
+    delta: Tensor
+    value: Tensor
+    momentum: Tensor | None
+    arithmetic: Arithmetic
+
+    def relative_norm(self, parts: Sequence[FragmentSlice]) -> float:
+        """Estimate ‖Δ‖ / ‖Θ‖ over some of the fragment's tensors. The result is finite and positive."""
+        # An even stride would keep hitting the same few columns of a matrix.
+        stride = (sum(part.num_parameters for part in parts) // _NUM_SAMPLES) | 1
+        sampled = np.concatenate([part.offset + np.arange(0, part.num_parameters, stride) for part in parts])
+
+        def squares(flat: Tensor) -> float:
+            return max(float(np.square(flat.numpy(force=True)[sampled], dtype=np.float64).sum()), 1e-100)
+
+        return math.sqrt(squares(self.delta) / squares(self.value))
+
+    def orthogonalize(self, encoding: str, min_gain: float = 0.0, skipped: Container[str] | None = None) -> None:
+        """Equalize the singular values of each matrix, but multiply none by less than ``min_gain``.
+
+        See :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`.
+        """
+        self.arithmetic.orthogonalize_(self.delta, self.fragment, encoding, min_gain, skipped)
+
+    def whiten(self, damping: Damping) -> None:
+        """Lengthen the weak directions of each matrix, and shorten the dominant ones. See whitening.py."""
+        self.arithmetic.whiten_(self.delta, self.fragment, damping)
+
+    def add_to_momentum(self, momentum: float) -> float:
+        """Compute b ← μ b + Δ, and return ‖Δ‖ / ‖Δ + μ b‖, which gives a Nesterov step the length of Δ."""
+        own_squares, both_squares = self.arithmetic.add_to_momentum_(self.delta, self._buffer(), momentum)
+        return math.sqrt(own_squares / max(both_squares, np.finfo(np.float64).tiny))
+
+    def turn_toward_momentum(self, momentum: float) -> None:
+        """Compute b ← Δ + μ ‖Δ‖ b / ‖b‖, and give Δ the direction of Δ + μ b without changing its length."""
+        buffer = self._buffer()
+        length = _norm(self.delta)
+        decay = momentum * length / max(_norm(buffer), _MIN_NORM)
+        for step, mean in zip(slabs(self.delta), slabs(buffer), strict=True):
+            mean.mul_(decay).add_(step)
+            step.add_(mean * momentum)
+        self.delta.mul_(length / max(_norm(self.delta), _MIN_NORM))
+
+    def drop_momentum(self) -> None:
+        """Free the momentum buffer."""
+        self.momentum = None
+
+    def _buffer(self) -> Tensor:
+        if self.momentum is None:
+            self.momentum = new_buffer(len(self.value), device=self.value.device).zero_()
+        return self.momentum
+
+
+def _norm(flat: Tensor) -> float:
+    return math.sqrt(sum(map(squared_norm, slabs(flat))))
