@@ -6,6 +6,7 @@ import math
 
 import pytest
 import torch
+from support.quantized_adam import AdamW8bit, OpaqueMoment, QuantizedMoment
 
 from hf_diloco.algorithm.optimizer_summary import SummaryLayout
 from hf_diloco.learner.agreement import OneRank
@@ -309,3 +310,31 @@ def test_summary_of_8_billion_parameters_has_about_3_megabytes():
     shapes = 32 * layer + 2 * [(128256, 4096)]
     assert sum(map(math.prod, shapes)) > 8e9
     assert SummaryLayout({str(index): shape for index, shape in enumerate(shapes)}).num_bytes < 3.2e6
+
+
+@pytest.mark.parametrize(
+    ("moment", "scale", "is_kept"),
+    [(QuantizedMoment, 1.0, True), (QuantizedMoment, math.nan, False), (OpaqueMoment, 1.0, True)],
+)
+def test_reset_drops_quantized_state_only_if_it_is_not_finite(moment, scale, is_kept):
+    process = Process(AdamW8bit, moment=moment).train(2, scale=scale)
+    process.state.reset(None)
+    assert (process.weights["matrix"] in process.optimizer.state) == is_kept
+
+
+class QuantizedSubclass(AdamW8bit, torch.optim.AdamW):
+    """Counts as plain Adam until its first step has created the state."""
+
+    def __init__(self, parameters, lr):
+        torch.optim.AdamW.__init__(self, parameters, torch.tensor(lr))
+        self.moment = QuantizedMoment
+
+
+@pytest.mark.parametrize("kind", [AdamW8bit, QuantizedSubclass])
+def test_quantized_optimizer_warms_up_and_sends_no_summary(kind):
+    summary = Process().train(10).summary()
+    new = Process(kind).join(summary).train(1)
+    assert new.next_rates() == [pytest.approx(1e-3 * 2 / 20)]
+    new.state.reset(summary)
+    assert (new.num_steps(), new.num_steps("vector"), new.state.is_new) == (2, 2, True)
+    assert Process(kind).train(3).summary() is None

@@ -1,10 +1,14 @@
 """Tests that merged updates are not overwritten by optimizers that keep their own copy of the weights."""
 
+from functools import partial
+
 import pytest
 import torch
+from support.quantized_adam import AdamW8bit, OpaqueMoment
 from torch import nn
 
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.model.copies import Copies
 from hf_diloco.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.fast
@@ -47,6 +51,8 @@ OPTIMIZERS = {
     **{kind: schedule_free(kind) for kind in ("AdamWScheduleFree", "RAdamScheduleFree", "SGDScheduleFree")},
     "Adam": torch.optim.Adam,
     "Adagrad": torch.optim.Adagrad,
+    "quantized": AdamW8bit,
+    "opaque": partial(AdamW8bit, moment=OpaqueMoment),
 }
 
 
@@ -131,3 +137,11 @@ def test_step_counter_is_not_mistaken_for_weight_copy():
     optimizer.step()
     parameters.add_(fragment, torch.ones(fragment.num_parameters))
     assert optimizer.state[model.scale]["step"] == 1
+
+
+def test_sparse_momentum_is_no_copy():
+    model = nn.Embedding(8, 4, sparse=True)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    model(torch.tensor([1, 2])).sum().backward()
+    optimizer.step()
+    assert Copies(optimizer).of(model.weight) == []

@@ -27,6 +27,7 @@ from hf_diloco.model.adam_state import AdamGroup
 from hf_diloco.model.gathering import Gathering
 from hf_diloco.model.second_moments import SecondMoments
 from hf_diloco.model.stored import Stored
+from hf_diloco.model.subclasses import is_finite
 from hf_diloco.protocol.schedule import Schedule
 
 logger = logging.getLogger(__name__)
@@ -199,7 +200,7 @@ def _forget_broken_state(optimizer: Any) -> None:
     """Delete optimizer state that contains NaN or inf, so that it does not corrupt the restored model."""
     state = getattr(optimizer, "state", {})
     for parameter in list(state):
-        if any(torch.is_tensor(value) and not bool(torch.isfinite(value).all()) for value in state[parameter].values()):
+        if any(torch.is_tensor(value) and not is_finite(value) for value in state[parameter].values()):
             del state[parameter]
 
 

@@ -14,6 +14,7 @@ from torch import Tensor
 from hf_diloco.algorithm.optimizer_summary import Block
 from hf_diloco.model.regions import Region, slice_pairs
 from hf_diloco.model.stored import Stored, local_shard
+from hf_diloco.model.subclasses import is_wrapper
 
 _SECOND_MOMENT = "exp_avg_sq"
 
@@ -55,6 +56,12 @@ class AdamGroup(NamedTuple):
     def options(self) -> dict[str, Any]:
         options: dict[str, Any] = self.optimizer.param_groups[self.position]
         return options
+
+    @property
+    def is_quantized(self) -> bool:
+        """Whether a second moment is a wrapper, of which no views can be read or written."""
+        states = filter(None, map(self.state_of, self.options["params"]))
+        return any(is_wrapper(local_shard(state[_SECOND_MOMENT])) for state in states)
 
     def state_of(self, tensor: Tensor) -> dict[str, Any] | None:
         """Return the state of a tensor, which is created by its first gradient."""

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
 from hf_diloco.model.stored import Rows, Stored
+from hf_diloco.model.subclasses import local_values
 
 _SAMPLE_SIZE = 1024  # values compared to tell whether a tensor is a copy of the weights
 
@@ -61,7 +61,9 @@ class Copies:
                 if is_alike and found.get(key, True):
                     live = _sample(tensor)
                     copy = _sample(value)
-                    if bool(live.any()):  # zero weights would match zero moments
+                    if live is None or copy is None:
+                        found[key] = False
+                    elif bool(live.any()):  # zero weights would match zero moments
                         precision = torch.finfo(tensor.dtype).eps
                         found[key] = torch.allclose(live, copy.to(live.device), rtol=precision, atol=0.0)
         return {key for key, is_copy in found.items() if is_copy}
@@ -131,6 +133,6 @@ class CopiedTensor(Stored):
         return self._stored.beside(tensor).rows(rows)
 
 
-def _sample(tensor: Tensor) -> Tensor:
-    local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
-    return local.detach().reshape(-1)[:_SAMPLE_SIZE].float()
+def _sample(tensor: Tensor) -> Tensor | None:
+    values = local_values(tensor)
+    return None if values is None else values.reshape(-1)[:_SAMPLE_SIZE].float()

@@ -45,6 +45,7 @@ class SecondMoments:
 
     def __init__(self, tensors: Mapping[str, Stored], groups: Sequence[AdamGroup], gathering: Gathering) -> None:
         self._gathering = gathering
+        self._groups = groups
         self._finders: dict[str, Callable[[], LocalMoment | None]] = {}
         self._readers: dict[str, set[int]] = {}
         group_of = {id(tensor): group for group in groups for tensor in group.options["params"]}
@@ -59,6 +60,9 @@ class SecondMoments:
         self.layout = SummaryLayout({name: tensors[name].shape for name in self._finders})
 
     def _moments(self) -> Iterator[tuple[str, LocalMoment]]:
+        # Small tensors keep plain moments, but a summary of only those would end the warm-up of all.
+        if any(group.is_quantized for group in self._groups):
+            return
         for name in self.layout.shapes:
             if (moment := self._finders[name]()) is not None:
                 yield name, moment

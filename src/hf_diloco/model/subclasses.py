@@ -1,4 +1,4 @@
-"""Reads frozen tensors whose class implements its own operators, such as the quantized weights of torchao.
+"""Reads tensors whose class implements its own operators, such as the quantized weights and moments of torchao.
 
 Such a *wrapper* keeps its data in inner tensors, and may support little more than a forward pass. It is *opaque* if it
 cannot even be converted to a plain tensor, as with packed int4 layouts.
@@ -10,6 +10,7 @@ from typing import cast
 
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor, Partial
 
 
 def is_wrapper(tensor: Tensor) -> bool:
@@ -39,6 +40,21 @@ def plain_values(tensor: Tensor) -> Tensor:
     values = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
     values.copy_(tensor)
     return values
+
+
+def local_values(tensor: Tensor) -> Tensor | None:
+    """Return this rank's part of an optimizer's tensor as a plain, dense tensor, or None if it is opaque."""
+    local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    return None if is_opaque(local) else plain_values(local).detach().to_dense()
+
+
+def is_finite(tensor: Tensor) -> bool:
+    """Return whether a tensor has no NaN or inf that can be read. All ranks of a DTensor must make this call."""
+    values = local_values(tensor)
+    flag = torch.ones((), device=tensor.device) if values is None else values.isfinite().all().float()
+    if isinstance(tensor, DTensor):
+        flag = DTensor.from_local(flag, tensor.device_mesh, [Partial("min")] * tensor.device_mesh.ndim).full_tensor()
+    return bool(flag)
 
 
 def inner_bytes(tensor: Tensor) -> Tensor:
