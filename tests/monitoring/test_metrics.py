@@ -78,15 +78,47 @@ def tensorboard_steps(directory, key):
     return [event.step for event in EventAccumulator(str(directory / directory.name)).Reload().Scalars(key)]
 
 
-def test_mlflow_gets_its_run_id_and_keys_that_can_all_be_files(status, tmp_path, mlflow):
-    status["sync_every"] = status["learners"][0]["sync_every"] = 24
+@pytest.mark.parametrize("has_files", [False, True])
+def test_mlflow_gets_its_run_id_and_each_name_that_its_store_accepts(status, tmp_path, mlflow, caplog, has_files):
+    stored = {}
+
+    def log_metrics(values, **options):
+        assert options == {"step": 120, "run_id": "the-run"}
+        keys = stored.keys() | values.keys()
+        if has_files and keys & {key.rpartition("/")[0] for key in keys}:
+            raise NotADirectoryError
+        stored.update(values)
+
+    mlflow.log_metrics.side_effect = log_metrics
+    status["sync_every"], status["learners"][0]["sync_every"] = 24, 48
     Tracking("mlflow,tensorboard", tmp_path).end(status)
-    (values,), options = mlflow.log_metrics.call_args
-    assert options == {"step": 120, "run_id": "the-run"}
-    assert values.keys() >= {"sync_every", "learner_sync_every/learner-0", "loss/learner-0"}
-    assert not values.keys() & {key.rpartition("/")[0] for key in values}
+    assert (stored["sync_every"], stored["learner_sync_every/learner-0"], stored["loss/learner-0"]) == (24, 48, 2.5)
+    assert stored.get("sync_every/learner-0") == (None if has_files else 48)
+    assert "failed" not in caplog.text
     mlflow.end_run.assert_called_once()
     assert tensorboard_steps(tmp_path, "sync_every/learner-0") == [120]
+
+
+def test_mlflow_retries_of_a_nested_key_hold_up_no_other_metric(status, tmp_path, mlflow, monkeypatch):
+    monkeypatch.setattr("hf_diloco.monitoring.metrics._NESTED_TIMEOUT_SECONDS", 0.0)
+    given_up, steps = threading.Event(), []
+
+    def log_metrics(values, step, **_):
+        if "sync_every/learner-0" in values:
+            given_up.wait(60)
+        else:
+            steps.append(step)
+
+    mlflow.log_metrics.side_effect = log_metrics
+    status["sync_every"] = status["learners"][0]["sync_every"] = 24
+    tracking = Tracking("mlflow", tmp_path)
+    tracking.log(status)
+    tracking.end(status | {"outer_step": 130})
+    [writer] = [thread for thread in threading.enumerate() if thread.name == "tracker"]
+    given_up.set()
+    writer.join()
+    assert steps == [120, 130]
+    mlflow.end_run.assert_called_once()
 
 
 def test_failing_tracker_is_reported_once_and_tried_again(status, tmp_path, mlflow, caplog):

@@ -9,6 +9,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
@@ -21,6 +22,7 @@ logger = logging.getLogger(__name__)
 
 _TRACK_EVERY_SECONDS = 10.0
 _TRACKER_TIMEOUT_SECONDS = 30.0  # for a call that is still running when the run ends
+_NESTED_TIMEOUT_SECONDS = 5.0  # for a call that MLflow's store may never accept
 
 
 def _described_fields(record: type) -> dict[str, str]:
@@ -69,19 +71,36 @@ def numbers(status: StatusLike) -> dict[str, dict[int | None, float]]:
     return found
 
 
+class _Writer:
+    """Makes one call at a time in the background."""
+
+    def __init__(self) -> None:
+        self._thread: threading.Thread | None = None
+
+    def start_if_idle(self, write: Callable[[], None]) -> None:
+        if self.wait_until_idle(0.0):
+            self._thread = threading.Thread(target=write, name="tracker", daemon=True)
+            self._thread.start()
+
+    def wait_until_idle(self, timeout_seconds: float) -> bool:
+        if self._thread is None:
+            return True
+        self._thread.join(timeout_seconds)
+        return not self._thread.is_alive()
+
+
 class _Tracker:
     """Calls one of Accelerate's trackers so that neither its errors nor its retries hold up the caller."""
 
     def __init__(self, tracker: Any) -> None:
         self._tracker = tracker
-        self._writer: threading.Thread | None = None
+        self._writer = _Writer()
+        self._nested_writer = _Writer()
         self._has_warned = False
 
     def log(self, status: Status) -> None:
         """Log a status in the background, unless the tracker is still busy with an earlier one."""
-        if self._wait_until_idle(0.0):
-            self._writer = threading.Thread(target=self._write, args=(status,), name="tracker", daemon=True)
-            self._writer.start()
+        self._writer.start_if_idle(partial(self._write, status))
 
     def end(self, status: Status) -> None:
         """Log the final status and close the tracker. Call this on the thread that started the tracker."""
@@ -93,37 +112,44 @@ class _Tracker:
             self._tracker.finish()
 
     def _flush(self) -> None:
-        if not self._wait_until_idle(_TRACKER_TIMEOUT_SECONDS):
+        if not self._writer.wait_until_idle(_TRACKER_TIMEOUT_SECONDS):
             raise TimeoutError(f"no answer within {_TRACKER_TIMEOUT_SECONDS:g} s")
-
-    def _wait_until_idle(self, timeout_seconds: float) -> bool:
-        if self._writer is None:
-            return True
-        self._writer.join(timeout_seconds)
-        return not self._writer.is_alive()
+        self._nested_writer.wait_until_idle(_NESTED_TIMEOUT_SECONDS)
 
     def _write(self, status: Status) -> None:
         values = {
-            self._key(name, learner_id): value
+            name if learner_id is None else f"{name.removeprefix('learner_')}/learner-{learner_id}": value
             for name, by_learner in numbers(status).items()
             for learner_id, value in by_learner.items()
         }
         with self._warning_of_errors():
             if self._tracker.name == "mlflow":
-                import mlflow
-
-                # MLflow's active run belongs to the thread that started it. Without the id, it would start another.
-                mlflow.log_metrics(values, step=status.outer_step, run_id=self._tracker.tracker.info.run_id)
+                self._write_to_mlflow(values, status.outer_step)
             else:
                 self._tracker.log(values, step=status.outer_step)
 
-    def _key(self, name: str, learner_id: int | None) -> str:
-        if learner_id is None:
-            return name
-        short_name = name.removeprefix("learner_")
-        # MLflow's file store makes a path of each key, so `sync_every` cannot also be a directory.
-        is_taken = self._tracker.name == "mlflow" and short_name in METRICS
-        return f"{name if is_taken else short_name}/learner-{learner_id}"
+    def _write_to_mlflow(self, values: dict[str, float], step: int) -> None:
+        """Log keys that are nested under another metric with the prefix `learner_`, and also without it if possible.
+
+        MLflow's file store makes a path of each key, so `sync_every` cannot also be a directory. A server does not say
+        which store it has, and its client retries a refusal for minutes. The nested keys therefore have their own
+        thread, and follow the metric whose path they could otherwise take.
+        """
+        import mlflow
+
+        # MLflow's active run belongs to the thread that started it. Without the id, it would start another.
+        log = partial(mlflow.log_metrics, step=step, run_id=self._tracker.tracker.info.run_id)
+        nested = {key: value for key, value in values.items() if key.rpartition("/")[0] in METRICS}
+        log({f"learner_{key}" if key in nested else key: value for key, value in values.items()})
+
+        def log_nested() -> None:
+            try:
+                log(nested)
+            except Exception as error:
+                logger.debug("MLflow has %s only with the prefix learner_: %s", ", ".join(nested), error)
+
+        if nested and all(key.rpartition("/")[0] in values for key in nested):
+            self._nested_writer.start_if_idle(log_nested)
 
     @contextmanager
     def _warning_of_errors(self) -> Iterator[None]:
