@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import Any, NoReturn, TypeVar
 
+from hf_diloco.core.scalars import plain
 from hf_diloco.core.setting_names import advise_on_name
 from hf_diloco.core.settings import (
     DEFAULT_NUM_FRAGMENTS,
@@ -171,6 +172,8 @@ class DiLoCoPlugin(_PrivateState):
             if isinstance(value, _NotGiven):
                 text = self._variables[variable] = os.environ.get(variable)
                 setattr(self, name, _parse(variable, text, annotation) if text else value.default)
+            else:
+                setattr(self, name, plain(value))
         self.token_file = os.fspath(self.token_file) if isinstance(self.token_file, os.PathLike) else self.token_file
         require_types(self)
         for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds"):

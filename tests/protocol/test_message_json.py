@@ -3,7 +3,9 @@
 import json
 import math
 
+import numpy as np
 import pytest
+import torch
 
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
@@ -17,6 +19,15 @@ PROGRESS = to_wire(ms.Progress(global_step=1, steps=1, tokens=1, step_seconds=0.
 
 def test_json_lists_become_named_tuples():
     assert from_wire(json.loads(json.dumps(APPLIED))).version.outer_step == 2
+
+
+@pytest.mark.parametrize("scalar", [lambda value: np.array(value)[()], np.array, torch.tensor])
+def test_scalars_of_a_script_are_sent_as_python_values(scalar):
+    def report(wrap):
+        score = ms.Score(wrap(3), None, "local", wrap(0.5), weights=ms.WeightsId(wrap(2.5)), stops_training=wrap(True))
+        return ms.ScriptEvaluated(latest=score, loads_best=wrap(False))
+
+    assert from_wire(json.loads(json.dumps(to_wire(report(scalar))))) == report(lambda value: value)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from hf_diloco.core.scalars import plain
 from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
@@ -47,6 +48,10 @@ class JoiningScript:
     num_shards: int | None = None  # The number of shards, if the script has called `shard_dataset`
     files: Mapping[str, bytes] = field(default_factory=dict)  # The config and tokenizer files to export
     training: TrainingSpec | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("total_steps", "steps_from_epochs", "step", "phases", "resumed_at", "num_shards"):
+            object.__setattr__(self, name, plain(getattr(self, name)))
 
 
 def traits_of(parameters: ModelParameters, files: Mapping[str, bytes]) -> tuple[Trait, ...]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from hf_diloco.core.scalars import plain
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol.messages import Message
 
@@ -18,7 +19,7 @@ _FIELDS = {name: {field.name for field in dataclasses.fields(kind)} for name, ki
 
 def to_wire(message: Message) -> dict[str, Any]:
     """Return the message as a JSON-compatible dict, with its class name under ``kind``."""
-    fields = {field.name: getattr(message, field.name) for field in dataclasses.fields(message)}
+    fields = {field.name: plain(getattr(message, field.name)) for field in dataclasses.fields(message)}
     return {"kind": type(message).__name__, **fields}
 
 

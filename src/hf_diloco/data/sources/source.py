@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from torch.utils.data import DataLoader
 
+from hf_diloco.core.scalars import plain
 from hf_diloco.data.readers.files.names import FileName
 from hf_diloco.data.readers.files.split_stream import SplitStream
 from hf_diloco.data.sources.generations import Generations
@@ -59,6 +60,10 @@ class Source:
     device: Any = None
     non_blocking: bool = False
     bookmark: str = ""  # the position in a stream of files, from the checkpoint that the learner resumes from
+
+    def __post_init__(self) -> None:
+        for name in ("spec", "batch_size"):
+            object.__setattr__(self, name, plain(getattr(self, name)))
 
     @property
     def form(self) -> object:

@@ -64,7 +64,7 @@ class AfterRun:
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
         """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""
-        num_batches = self._setup.accelerator.gradient_accumulation_steps << min(max(num_extra_passes - 2, 0), 30)
+        num_batches = int(self._setup.accelerator.gradient_accumulation_steps) << min(max(num_extra_passes - 2, 0), 30)
         with suppress(TypeError):  # a stream has no length
             set_pass_length(self._setup.dataloader, min(num_batches, len(self._setup.dataloader)))
         yield from islice(own_batches(), num_batches)
@@ -83,7 +83,7 @@ class AfterRun:
                 num_left = budget.num_left
                 if is_divisible:
                     # One batch is enough for a step whose gradients are discarded.
-                    accelerator.step = accelerator.gradient_accumulation_steps - 1
+                    accelerator.step = int(accelerator.gradient_accumulation_steps) - 1
                 yield batch
                 if budget.num_left == num_left:
                     continue

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from torch import nn
 from torch.distributed import ProcessGroup
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.core.scalars import plain
 from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.samplers import reseed
@@ -34,6 +36,7 @@ from hf_diloco.integrations.shared.position import (
     run_position,
 )
 from hf_diloco.integrations.shared.rescue import saving_on_failure
+from hf_diloco.integrations.shared.scores import finite
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.warm_up import around_steps
 from hf_diloco.links.base import LearnerLink
@@ -108,8 +111,7 @@ class LoopSession:
         )
         member.join()
         self.budget = self._step_budget(state)
-        evaluate = setup.evaluate
-        member.shutdown.evaluate = evaluate and (lambda: (value := evaluate(), value))
+        member.shutdown.evaluate = setup.evaluate and partial(_loss_and_score, setup.evaluate)
         try:
             self._order = {
                 "seed": state.get("seed", torch.initial_seed()),
@@ -145,7 +147,7 @@ class LoopSession:
         state = {**self._order, **position, **epoch}
         if self.accumulation is not None:
             state.update(num_updates=self.budget.num_taken, num_spare_batches=self.accumulation.num_spare_batches)
-        return state
+        return plain(state)
 
     def scaled(self, loss: Any) -> Any:
         """Return the loss to pass to ``accelerator.backward``."""
@@ -185,7 +187,7 @@ class LoopSession:
         is_in_lockstep = self.data is not None or not accelerator.sync_gradients
         if is_in_lockstep and self.member.shutdown.abandons_step():
             # `save_state` stores this counter, but not the gradients that it counts.
-            accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
+            accelerator.step -= accelerator.step % int(accelerator.gradient_accumulation_steps)
             self.member.shutdown.exit(self.setup.save_checkpoint, self.close)
 
     def finish(self) -> None:
@@ -237,3 +239,8 @@ class LoopSession:
             self.num_pending += 1
         if self.accumulation is not None:
             self.accumulation.after_optimizer_step()
+
+
+def _loss_and_score(evaluate: Callable[[], float]) -> tuple[float, float] | None:
+    loss = finite(evaluate())
+    return None if loss is None else (loss, loss)

@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
 from hf_diloco.config import DiLoCoPlugin
+from hf_diloco.core.scalars import plain
 from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.overrides import Override
 from hf_diloco.integrations.shared.variables import check_variables
@@ -91,6 +92,7 @@ def epochs_of(num_epochs: Any, total_steps: Any, dataloader: Any) -> int | None:
     """Validate ``num_epochs`` and return it as an int."""
     if num_epochs is None:
         return None
+    num_epochs = plain(num_epochs)
     if isinstance(num_epochs, bool) or not isinstance(num_epochs, Integral):
         raise TypeError(f"num_epochs must be an integer, not {_describe(num_epochs)}.")
     if num_epochs < 1:

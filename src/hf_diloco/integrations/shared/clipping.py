@@ -97,7 +97,7 @@ class TrainerClipping:
         limit = self._args.max_grad_norm or 0.0
         will_clip = self._applies and self._gradient_state.sync_gradients and 0 < limit < math.inf
         if will_clip:
-            self._learner.max_gradient_norm = limit
+            self._learner.max_gradient_norm = float(limit)
         if will_clip and self._combined.begin_step(self._learner.schedule.num_clipped_together):
             self._max_norm, self._args.max_grad_norm = limit, _UNREACHABLE_NORM
 

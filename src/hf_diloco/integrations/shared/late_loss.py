@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from hf_diloco.core.device_copies import Download
+from hf_diloco.core.scalars import plain
 
 
 class LateLoss:
@@ -23,9 +24,9 @@ class LateLoss:
             local = loss.to_local().detach() if isinstance(loss, DTensor) else loss.detach()
             self.get()
             self._downloads.append(Download(local.float().mean()))
-        elif isinstance(loss, int | float) and math.isfinite(loss):
+        elif isinstance(number := plain(loss), int | float) and math.isfinite(number):
             self._downloads.clear()
-            self._value = float(loss)
+            self._value = float(number)
 
     def get(self, *, wait: bool = False) -> float | None:
         """Return the latest finite loss that has been copied to the host, or None."""

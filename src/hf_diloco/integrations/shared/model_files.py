@@ -18,6 +18,7 @@ from transformers import PreTrainedModel
 from transformers.dynamic_module_utils import custom_object_save
 
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
+from hf_diloco.core.scalars import plain
 from hf_diloco.integrations.shared.diffusers_model import (
     is_diffusers_model,
     save_diffusers_config,
@@ -136,7 +137,9 @@ def _save_mixin_config(model: Any, directory: Path) -> None:
     try:
         if config is not None:
             values = config if isinstance(config, Mapping) else dataclasses.asdict(config)
-            (directory / "config.json").write_text(json.dumps(values, sort_keys=True, indent=2), encoding="utf-8")
+            (directory / "config.json").write_text(
+                json.dumps(plain(values), sort_keys=True, indent=2), encoding="utf-8"
+            )
         elif hasattr(getattr(model, "config", None), "save_pretrained"):
             model.config.save_pretrained(directory)
     except TypeError as error:  # the script may never call save_pretrained, which would fail in the same way
@@ -151,6 +154,7 @@ def _save_config(model: Any, directory: Path) -> None:
         _save_adapter_config(model, str(directory))
     elif isinstance(model, PreTrainedModel):
         config = copy.deepcopy(model.config)
+        vars(config).update(plain(vars(config)))
         config.architectures = [_class(model).__name__]
         config.dtype = str(model.dtype).removeprefix("torch.")
         if getattr(model, "_auto_class", None) is not None:  # the model's code is saved with it (trust_remote_code)

@@ -15,6 +15,7 @@ from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, CyclicLR, LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
+from hf_diloco.core.scalars import plain
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
@@ -128,7 +129,7 @@ def declared_steps(scheduler: Any, *names: str) -> int:
     for function in getattr(scheduler, "lr_lambdas", ()):
         variables = inspect.getclosurevars(function).nonlocals if inspect.isfunction(function) else {}
         scopes.append(getattr(function, "keywords", variables))
-    found = (scope.get(name) for scope in scopes for name in names)
+    found = (plain(scope.get(name)) for scope in scopes for name in names)
     steps = {int(value) for value in found if isinstance(value, Integral) and int(value) > 0}
     return steps.pop() if len(steps) == 1 else 0
 

@@ -96,7 +96,7 @@ class TrainerData:
         self._batch_counter = BatchCounter()
         self._loss = DividedLoss(trainer, hooks) if member.learner.has_recipe else None
         self._num_taken_steps = trainer.state.global_step
-        self._first_accumulation = trainer.args.gradient_accumulation_steps
+        self._first_accumulation = int(trainer.args.gradient_accumulation_steps)
 
     def after_step(self) -> bool:
         """Return whether Trainer must begin a new epoch, so that it still ends each with a short step."""
@@ -117,7 +117,7 @@ class TrainerData:
         inputs: list[Any] = []
         schedule = self._schedule()
         num_wanted = num_batches
-        accumulation = self._trainer.args.gradient_accumulation_steps
+        accumulation = int(self._trainer.args.gradient_accumulation_steps)
         if self._member.position.counts_recipe_steps:
             self._feed.step_growth = accumulation / self._first_accumulation
         if schedule.batch_share < 1:

@@ -121,7 +121,7 @@ class Evaluations:
 
     def _record(self, member: Membership, was_stopping: bool, metrics: Mapping[str, Any]) -> None:
         state = self._trainer.state
-        stops_training = self._trainer.control.should_training_stop and not was_stopping
+        stops_training = bool(self._trainer.control.should_training_stop) and not was_stopping
         self._latest = self._describe(member, metrics, "eval")._replace(stops_training=stops_training)
         self._before_latest = state.global_step, state.best_metric
 
