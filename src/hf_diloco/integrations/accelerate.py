@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
@@ -19,7 +19,7 @@ from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import given_length
-from hf_diloco.integrations.loop.loaders import OwnBatches, find_original, intercept, set_pass_length
+from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
 from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.shared.arguments import check_loop, epochs_of, plugin_of, updates_of
@@ -28,6 +28,7 @@ from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink
 
@@ -153,6 +154,7 @@ class DiLoCo:
                 "optimizer and scheduler returned by accelerator.prepare."
             )
 
+    @uncompiled
     def __enter__(self) -> DiLoCo:
         if not self._plugin.syncer:
             return self
@@ -161,7 +163,7 @@ class DiLoCo:
             session = LoopSession(setup, self._loaded)
         with Hooks() as cleanup:
             cleanup.callback(session.close)
-            warn_if_stuck(setup.scheduler, stacklevel=2)
+            warn_if_stuck(setup.scheduler, stacklevel=3)
             cleanup.callback(intercept(self._batches))
             if session.data is not None:
                 cleanup.callback(set_pass_length, setup.dataloader, None)
@@ -192,12 +194,17 @@ class DiLoCo:
                     "training loop inside `with DiLoCo(...) as diloco:`."
                 )
             return True
+        return self._step(session, loss)
+
+    @uncompiled
+    def _step(self, session: LoopSession, loss: float | torch.Tensor | None) -> bool:
         if session.num_pending and not session.member.has_ended:
             self._check_scheduler()
         continues = session.step(loss)
         session.after_micro_batch()
         return continues
 
+    @uncompiled
     def leave(self, reason: str = "training ended early at this learner") -> None:
         """Stop this learner early, after its steps are merged. The other learners continue.
 
@@ -207,6 +214,7 @@ class DiLoCo:
         if self._session is not None and not self._session.member.has_ended:
             self._session.member.shutdown.leave(reason)
 
+    @uncompiled
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         with self._cleanup:
             if error is None and self._session is not None and self._session.is_open:
@@ -233,6 +241,7 @@ class DiLoCo:
         """Return the ``diloco/*`` metrics to pass to ``accelerator.log``, or an empty dict before joining a run."""
         return self._session.member.learner.metrics() if self._session is not None else {}
 
+    @uncompiled
     def state_dict(self) -> dict[str, int]:
         """Return the data position and the global step. Called by ``accelerator.save_state``."""
         return self._loaded or (self._session.state_dict() if self._session else {"global_step": 0})
@@ -262,7 +271,7 @@ class DiLoCo:
                 return
         self._setup.accelerator.register_for_checkpointing(self)
 
-    def _batches(self, loader: Any, own_batches: OwnBatches) -> Iterator[Any] | None:
+    def _batches(self, loader: Any, own_batches: OwnBatches) -> Batches | None:
         data = self._session and self._session.data
         original, num_skipped = find_original(self._setup.accelerator, loader)
         # Without gradients, the script evaluates on its training set.
@@ -285,5 +294,5 @@ class DiLoCo:
                 "before diloco.step(), so that the learning rate follows the run. Do not pass a per-epoch scheduler "
                 "to DiLoCo(...).",
                 DiLoCoWarning,
-                stacklevel=3,
+                stacklevel=5,
             )

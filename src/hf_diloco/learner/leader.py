@@ -33,6 +33,7 @@ from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
 from hf_diloco.learner.possible_end import MergeWait
 from hf_diloco.learner.rank import Evaluator, Rank, never
 from hf_diloco.learner.reporting_link import ReportingLink
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.digests import sample_digest
@@ -342,6 +343,7 @@ class Leader(Rank):
         """Tell the syncer that the training thread does not hang. Unlike the other methods, any thread may call it."""
         self._exchange.send(ms.Alive())
 
+    @uncompiled
     def report_whole_steps(self) -> None:
         """Tell the syncer that the training loop cannot divide its gradient accumulation."""
         self._exchange.record_whole_steps()
@@ -376,6 +378,7 @@ class Leader(Rank):
             return Control.ABORT
         return Control.CONTINUE if self._state.halts else Control.DONE
 
+    @uncompiled
     def metrics(self) -> dict[str, float]:
         """Return the learner's metrics; see :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
         return self._exchange.metrics()

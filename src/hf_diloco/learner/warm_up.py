@@ -17,6 +17,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from hf_diloco._deprecated import moved_attributes
+from hf_diloco.learner.uncompiled import uncompiled
 
 logger = logging.getLogger(__name__)
 
@@ -116,6 +117,7 @@ def around_steps(
     calls: list[Callable[[], None]] = [before, after]
     next_index = 0
 
+    @uncompiled
     def call(index: int) -> None:
         nonlocal next_index
         if calls and index == next_index:  # PyTorch runs the hooks again when a subclass calls `super().step()`

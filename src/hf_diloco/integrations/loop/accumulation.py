@@ -11,6 +11,7 @@ from accelerate.utils import DistributedType
 from hf_diloco.integrations.loop.budget import StepBudget
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 
 
@@ -68,7 +69,7 @@ class DividedAccumulation:
     @contextmanager
     def _accumulate(self, accumulate: Callable[..., Any], *models: Any) -> Iterator[None]:
         accelerator = self._accelerator
-        num_batches = accelerator.gradient_accumulation_steps
+        num_batches = int(accelerator.gradient_accumulation_steps)
         if self._is_step_due and not getattr(self._optimizer, "step_was_skipped", False):
             # The loop has ignored the early end of its step, so the accelerator returns to the loop's count.
             accelerator.step = (accelerator.step - self._num_left_out) % num_batches
@@ -84,6 +85,7 @@ class DividedAccumulation:
             self._is_step_due = accelerator.sync_gradients
             yield
 
+    @uncompiled
     def _plan_step(self, num_batches: int) -> None:
         share = min(self._wanted_share(), 1 + self.num_spare_batches / num_batches)
         schedule = self._member.learner.schedule._replace(batch_share=share)

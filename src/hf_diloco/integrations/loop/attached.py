@@ -6,7 +6,7 @@ import atexit
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import closing
 from functools import partial
 from itertools import islice
@@ -24,6 +24,7 @@ from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.integrations.loop.checkpoints import LoopCheckpoints
 from hf_diloco.integrations.loop.contract import MAX_LOCAL_STEPS
 from hf_diloco.integrations.loop.loaders import (
+    Batches,
     OwnBatches,
     find_original,
     intercept,
@@ -45,6 +46,7 @@ from hf_diloco.integrations.shared.refusals import (
     say_once,
 )
 from hf_diloco.integrations.shared.scores import report_logged_loss
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_loop_parallelism
 
@@ -144,7 +146,7 @@ class AttachedLoop:
         """Whether this loop is still attached to its accelerator."""
         return loop_of(self._accelerator) is self
 
-    def _intercept(self, loader: Any, own_batches: OwnBatches) -> Iterator[Any] | None:
+    def _intercept(self, loader: Any, own_batches: OwnBatches) -> Batches | None:
         original, num_skipped = find_original(self._accelerator, loader)
         if not any(original is known for known in self._accelerator._dataloaders):
             return None
@@ -265,6 +267,7 @@ class AttachedLoop:
         self.training.contract.check_start()
         return True
 
+    @uncompiled
     def _check_step(self, optimizer: Any) -> None:
         """Exit with an error if an optimizer step would not be synchronized with the run."""
         training = self.training
@@ -304,6 +307,7 @@ class AttachedLoop:
             return backward(loss, **kwargs)
         return self.training.backward(partial(backward, self.training.session.scaled(loss), **kwargs), loss)
 
+    @uncompiled
     def _save_state(self, save_state: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         training = self.training
         state = training.state_dict() if training else self._loaded or {"num_updates": 0}
@@ -323,6 +327,7 @@ class AttachedLoop:
             dist.broadcast_object_list(path, src=0)
         return None if path[0] is None else str(self._accelerator.save_state(str(path[0])))
 
+    @uncompiled
     def _load_state(self, load_state: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         training = self.training
         if training is not None and training.is_open:
@@ -342,6 +347,7 @@ class AttachedLoop:
         if self.training is not None:
             self.training.outputs.after_load(is_global=bool(self._loaded.get("holds_global")))
 
+    @uncompiled
     def _free_memory(self, free_memory: Callable[..., Any], *objects: Any) -> Any:
         """Reset the DiLoCo state so that the script can prepare new objects, e.g. after an out-of-memory error."""
         if self.training is not None and self.training.is_open:
@@ -353,11 +359,13 @@ class AttachedLoop:
     def _init_trackers(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         init_trackers(self._accelerator, self._plugin.learner_id, original, *args, **kwargs)
 
+    @uncompiled
     def _log(self, log: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         if self.training is not None:
             report_logged_loss(self.training.member, values)
         return log({**(self.training.member.learner.metrics() if self.training else {}), **values}, *args, **kwargs)
 
+    @uncompiled
     def _end_training(self, end_training: Callable[[], None]) -> None:
         if sys.exc_info()[0] is None:
             self.leave(permanently=True)

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any
 
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard, SkipBatchSampler
 from torch.utils.data import IterableDataset, SequentialSampler
 
+from hf_diloco.learner.uncompiled import uncompiled
+
 OwnBatches = Callable[[], Iterator[Any]]
-Handler = Callable[[Any, OwnBatches], Iterator[Any] | None]
+Batches = Generator[Any, None, None]
+Handler = Callable[[Any, OwnBatches], Batches | None]
 
 _PASS_LENGTH = "_hf_diloco_pass_length"  # set on a dataloader
+_END = object()
 
 _handlers: list[weakref.WeakMethod[Handler]] = []
 
@@ -22,7 +26,7 @@ _handlers: list[weakref.WeakMethod[Handler]] = []
 def intercept(handler: Handler) -> Callable[[], None]:
     """Register ``handler(dataloader, own_batches)`` to be called by ``__iter__`` of every prepared dataloader.
 
-    ``handler`` must be a bound method that returns an iterator of replacement batches, or None to keep the original
+    ``handler`` must be a bound method that returns a generator of replacement batches, or None to keep the original
     batches. This function returns a callable that unregisters the handler.
     """
     _patch_classes()
@@ -55,14 +59,34 @@ def _of_pass(original: Callable[[Any], int]) -> Callable[[Any], int]:
 
 def _intercepted(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
     @functools.wraps(original)
+    @uncompiled
     def iterate(loader: Any) -> Iterator[Any]:
         for reference in list(_handlers):
             handler = reference()
             if handler and (batches := handler(loader, functools.partial(original, loader))) is not None:
-                return batches
+                return _without_compiler(batches)
         return original(loader)
 
     return iterate
+
+
+def _without_compiler(batches: Batches) -> Iterator[Any]:
+    """Hide the synchronization between batches from the compiler, in case a compiled function fetches them."""
+    try:
+        while (batch := _fetch(batches)) is not _END:
+            yield batch
+    finally:
+        _close(batches)
+
+
+@uncompiled
+def _fetch(batches: Batches) -> Any:
+    return next(batches, _END)
+
+
+@uncompiled
+def _close(batches: Batches) -> None:
+    batches.close()
 
 
 def find_original(accelerator: Accelerator, loader: Any) -> tuple[Any, int]:

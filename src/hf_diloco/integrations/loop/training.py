@@ -31,6 +31,7 @@ from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.integrations.shared.results import Result
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.processes.target import LOOP_ATTACHED
 
 
@@ -238,12 +239,16 @@ class AttachedTraining:
         """Run the script's backward pass and record its loss."""
         if self._after_run is not None:
             return self._after_run.backward(backward)
+        self._before_backward(loss)
+        with temporarily(self, "_is_inside", True):
+            return backward()
+
+    @uncompiled
+    def _before_backward(self, loss: Any) -> None:
         self._uses_backward = True
         self._mark_trained()
         if torch.is_tensor(loss):
             self._losses[self._num_batches] = loss.detach().float().mean()
-        with temporarily(self, "_is_inside", True):
-            return backward()
 
     def end_batch(self, *, is_fed: bool = False) -> None:
         """Synchronize after the previous batch. ``is_fed`` indicates whether that batch was assigned by the syncer."""
@@ -337,6 +342,7 @@ class AttachedTraining:
         self.session.close()
         self._hooks.close()
 
+    @uncompiled
     def _before_save(self) -> None:
         self._release_step()
         self._saved_after = self._num_trained if self._after_run is None else 0
@@ -366,16 +372,26 @@ class AttachedTraining:
             )
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self.contract.check_step(self._num_passes, self._reading)
+        """Surround the step. If the script has compiled it, the compiler must trace nothing but the step itself."""
+        self._before_optimizer_step()
         with temporarily(self, "_is_inside", True):
             result = step(*args, **kwargs)
+        self._after_optimizer_step()
+        return result
+
+    @uncompiled
+    def _before_optimizer_step(self) -> None:
+        self.contract.check_step(self._num_passes, self._reading)
+
+    @uncompiled
+    def _after_optimizer_step(self) -> None:
         session = self.session
-        session.budget.num_taken += self._accelerator.sync_gradients
+        session.budget.num_taken += bool(self._accelerator.sync_gradients)
         counts_steps = self._position.counts_recipe_steps or self._num_passes > self.contract.planned_passes
         if self._after_run and self._accelerator.sync_gradients and counts_steps:
             self._after_run.after_extra_step(self.contract.planned_updates - self.num_updates)
         if not self.is_open:
-            return result
+            return
         self._mark_trained()
         self.has_stepped = True
         if self._accelerator.sync_gradients:
@@ -387,7 +403,6 @@ class AttachedTraining:
                 self._step()
             if self.num_ranks == 1:
                 self._probe.after_step(self._num_trained)
-        return result
 
     def _hold_step(self) -> None:
         self._holds_step = True
@@ -397,6 +412,7 @@ class AttachedTraining:
             for module in modules:
                 self._hooks.callback(module.register_state_dict_pre_hook(UncopiedHook(self._release_step)).remove)
 
+    @uncompiled
     def _release_step(self, *_: object) -> None:
         if self._holds_step and self.is_open:
             self._step()
@@ -467,6 +483,7 @@ def _announce_later_training(finished: Any) -> None:
     known = weakref.ref(finished)
     is_due = True
 
+    @uncompiled
     def check(optimizer: Any, *_: object) -> None:
         nonlocal is_due
         if is_due and optimizer is not known() and is_training_step(optimizer):

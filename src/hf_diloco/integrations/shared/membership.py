@@ -47,6 +47,7 @@ from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
 from hf_diloco.learner.step_scaling import largest_rate
 from hf_diloco.learner.stop_vote import StopVote
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.learner.warm_up import has_optimizer_state
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
@@ -254,6 +255,7 @@ class Membership:
         """The source of this learner's batches, if the run distributes data."""
         return self.data.feed
 
+    @uncompiled
     def next_batch(self) -> Batch | None:
         """Return the next batch assigned to this learner, or None if training has ended."""
         if self.has_ended:
@@ -307,6 +309,7 @@ class Membership:
             self.shutdown.finish()
         return continues
 
+    @uncompiled
     def record_step(self, *, loss: float | None, is_last: bool, was_skipped: bool) -> bool:
         """Do the work of :meth:`step`, but let the caller finish. ``is_last`` marks the last step of its loop.
 
@@ -369,7 +372,7 @@ class Membership:
     def end_loop(self) -> None:
         """Wait for the final global parameters after the training loop exits, and warn if it exited too early."""
         if self._ranks.rank == 0 and (warning := self._describe_early_end()):
-            warnings.warn(warning, DiLoCoWarning, stacklevel=4)
+            warnings.warn(warning, DiLoCoWarning, stacklevel=5)
         self.shutdown.finish()
 
     def _describe_early_end(self) -> str | None:

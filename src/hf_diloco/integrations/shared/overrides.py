@@ -7,9 +7,9 @@ import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from types import MethodType
 from typing import Any
 
+from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.libraries import private_names
 
 
@@ -39,11 +39,11 @@ class Override:
 
             @functools.wraps(current)
             def method(instance: Any, /, *args: Any, **kwargs: Any) -> Any:
-                return self._call(MethodType(current, instance), *args, **kwargs)
+                return self._call(_bind(current, instance), *args, **kwargs)
         else:
 
             def method(*args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
-                original = self._previous or getattr(type(target), name).__get__(target)
+                original = self._previous or _bind(getattr(type(target), name), target)
                 return self._call(original, *args, **kwargs)
 
             vars(method).update(__signature__=inspect.signature(current))
@@ -65,6 +65,12 @@ class Override:
         wrapper = self._wrapper()
         with private_names():
             return wrapper(original, *args, **kwargs) if wrapper else original(*args, **kwargs)
+
+
+@uncompiled
+def _bind(function: Any, instance: Any) -> Any:
+    """Bind a method outside the compiler, which would look it up again by its name and so call the override forever."""
+    return function.__get__(instance)
 
 
 class Hooks(ExitStack):
