@@ -72,6 +72,8 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
     lines += filter(None, [trained, saved_loss_line(status), last_evaluation_line(status)])
     lines += filter(None, [restarts_line(status), tokens_line(status), *time_lines(status)])
     lines += [*payoff_lines(status), machine_time_line(status)]
+    if status.damping:
+        lines.append(f"Damping: {word(status.damping, 400)}")
     merges = f"{count(status.merges)} merges, mean participants {status.mean_participants or 0:.2f}"
     return [*lines, f"{merges}, total traffic {size(status.bytes_received + status.bytes_sent)}"]
 

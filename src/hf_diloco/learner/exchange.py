@@ -37,6 +37,7 @@ from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.auxiliary_outbox import AuxiliarySnapshot
+from hf_diloco.protocol.learner.counters import StepRate
 from hf_diloco.protocol.learner.departure import Conditions, Departure
 from hf_diloco.protocol.learner.last_upload import WithPayload
 from hf_diloco.protocol.learner.life_cycle import OVER
@@ -207,9 +208,9 @@ class Exchange:
         with self._changed:
             self.state.begin(time.monotonic())
 
-    def step(self, loss: float | None, learning_rate: float | None = None, rate_offer: float | None = None) -> None:
+    def step(self, loss: float | None, rate: StepRate | None = None) -> None:
         with self._changed:
-            self.state.step(loss, time.monotonic(), learning_rate, rate_offer)
+            self.state.step(loss, time.monotonic(), rate)
 
     def plan(self, max_operations: int, *, has_lag: bool = False) -> list[Operation]:
         """Return the operations to schedule now. Set ``has_lag`` if they will only run after the next step."""

@@ -25,6 +25,7 @@ from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.auxiliary.loading import request_for
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.base_offer import has_offer
+from hf_diloco.learner.damped_rate import obstacle_of
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.description import JoiningScript, declares_same_data, frozen_of, traits_of
 from hf_diloco.learner.exchange import Exchange
@@ -40,6 +41,7 @@ from hf_diloco.model.digests import sample_digest
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.counters import StepRate
 from hf_diloco.protocol.learner.life_cycle import OVER, Leaving, Stage
 from hf_diloco.protocol.learner.operations import Operation, OperationKind
 from hf_diloco.protocol.learner.state import LearnerState
@@ -113,6 +115,7 @@ class Leader(Rank):
             saved_work=self._saved.offer(parameters, data) if self._saved else None,
             training=script.training,
             step=script.step,
+            damping_obstacle=obstacle_of(script.optimizer, parameters.trainable.values()),
         )
         link = self._link = link or rpc_link(plugin, self._incarnation)
         self.reports = ReportingLink(link)
@@ -218,7 +221,9 @@ class Leader(Rank):
         state = self._state
         if seen := self._overwrite_check.after_step():
             exchange.do_later(partial(self._check_overwrite, seen))
-        exchange.step(loss, self._scaling.learning_rate, self.script_rate.offer)
+        damping = self._scaling.damping
+        rate = StepRate(self._scaling.learning_rate, self.script_rate.offer, damping.applied_factor, damping.obstacle)
+        exchange.step(loss, rate)
         self._watch_auxiliary()
         state.has_new_optimizer = self.optimizer_state.is_new
         state.found_summary_inflated = self.optimizer_state.found_summary_inflated

@@ -25,7 +25,6 @@ class MomentumScaling:
 
     def scale(self, power: float) -> None:
         """Change Adam's first beta or Muon's momentum in each parameter group."""
-        self.restore()
         if power == 1:
             return
         for group in self._optimizer.param_groups:

@@ -4,27 +4,19 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
 from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.learner.damped_rate import DampedRate
 from hf_diloco.learner.momentum import MomentumScaling
 from hf_diloco.learner.script_rate import ScriptRate
-from hf_diloco.learner.warm_up import around_steps, change_rates, restore_rates, scheduled_rates
+from hf_diloco.learner.step_hooks import around_steps, change_rates, restore_rates, scheduled_rates
 from hf_diloco.learner.weight_decay import scale_weight_decay, unwrap_optimizer
 from hf_diloco.protocol.schedule import Schedule
-
-
-class _DampedRate(NamedTuple):
-    """The learning rate of a parameter group during a damped step. Each rate is a float or a tensor."""
-
-    group: dict[str, Any]
-    factor: float
-    scheduled: Any  # as the script has set it
-    undamped: Any  # with the other factors of this step
-    damped: Any
 
 
 class StepScaling:
@@ -37,15 +29,17 @@ class StepScaling:
         schedule: The latest schedule from the syncer, advanced by the steps since.
         learning_rate: The largest rate of the latest step, without the warm-up of a learner that joins late.
         script_rate: Limits a rate that the script sets itself.
+        damping: Applies the schedule's damping, and tells whether the latest step has followed it.
     """
 
     def __init__(self, optimizer: Any) -> None:
         self.schedule = Schedule()
         self.learning_rate: float | None = None
         self.script_rate = ScriptRate()
+        self.damping = DampedRate(optimizer)
         self._optimizer = optimizer
         self._hooks = ExitStack()
-        self._damped: list[_DampedRate] = []  # during a step
+        self._undamped_rate: float | None = None  # of the current step
         self._has_warned = False
 
     def begin(self, decay_factor: float, *, legacy_decay: bool = False) -> None:
@@ -54,16 +48,14 @@ class StepScaling:
         optimizer = self._optimizer
         if not hasattr(optimizer, "param_groups"):
             return
-        self._hooks.callback(restore_rates, optimizer)  # the last step may have raised an exception
-        self._hooks.callback(self._undamp)
-        self._hooks.callback(around_steps(optimizer, before=self._damp, after=self._undamp, is_innermost=True))
+        damping, momentum = self.damping, MomentumScaling(optimizer)
+        self._during_steps(lambda: damping.lower(self.schedule.damping_factor), damping.restore, is_innermost=True)
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
-        self._hooks.callback(around_steps(optimizer, before=self._scale_rates, after=lambda: restore_rates(optimizer)))
-        momentum = MomentumScaling(optimizer)
-        self._hooks.callback(momentum.restore)
-        self._hooks.callback(
-            around_steps(optimizer, before=lambda: momentum.scale(self.schedule.momentum_power), after=momentum.restore)
-        )
+        self._during_steps(self._scale_rates, lambda: restore_rates(optimizer), after=self._end_step)
+        self._during_steps(lambda: momentum.scale(self.schedule.momentum_power), momentum.restore)
+
+    def _during_steps(self, change: Callable[[], None], undo: Callable[[], None], **options: Any) -> None:
+        self._hooks.callback(around_steps(self._optimizer, before=change, undo=undo, **options))
 
     def end(self) -> None:
         """Stop scaling. Safe to call more than once."""
@@ -74,22 +66,12 @@ class StepScaling:
             change_rates(self._optimizer, lambda rate: rate * factor)
             self._warn_of_own_rates(factor)
         scheduled = largest_rate(self._optimizer)
-        self.learning_rate = None if scheduled is None else scheduled * factor * self.schedule.damping_factor
+        self._undamped_rate = None if scheduled is None else scheduled * factor
 
-    def _damp(self) -> None:
-        factor = self.schedule.damping_factor
-        for group, scheduled in zip(self._optimizer.param_groups, scheduled_rates(self._optimizer), strict=False):
-            if factor != 1 and (undamped := group["lr"]) is not None:
-                group["lr"] = undamped * factor
-                self._damped.append(_DampedRate(group, factor, scheduled, undamped, group["lr"]))
-
-    def _undamp(self) -> None:
-        while self._damped:
-            group, factor, scheduled, undamped, damped = self._damped.pop()
-            if group["lr"] is damped:
-                group["lr"] = undamped
-            elif group["lr"] is not scheduled:  # The optimizer has changed it, and the factor must not accumulate.
-                group["lr"] = group["lr"] / factor
+    def _end_step(self) -> None:
+        self.damping.end_step()
+        rate = self._undamped_rate
+        self.learning_rate = None if rate is None else rate * self.damping.applied_factor
 
     def _limit_factor(self) -> float:
         rate = largest_rate(self._optimizer)

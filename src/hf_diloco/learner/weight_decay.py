@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hf_diloco.learner.warm_up import around_steps
+from hf_diloco.learner.step_hooks import around_steps
 
 
 def scale_weight_decay(
@@ -31,14 +31,13 @@ def scale_weight_decay(
             group["weight_decay"] = decay
 
     def scale() -> None:
-        restore()  # the previous step may have raised an exception
         for group in groups_of(optimizer):
             scaled.append((group, group["weight_decay"]))
             group["weight_decay"] = group["weight_decay"] * (factor() if callable(factor) else factor)
 
     if factor == 1 or not groups_of(optimizer):
         return restore
-    remove_hooks = around_steps(optimizer, before=scale, after=restore)
+    remove_hooks = around_steps(optimizer, before=scale, undo=restore)
 
     def end() -> None:
         remove_hooks()

@@ -21,6 +21,14 @@ def is_zero(tensor: Tensor) -> bool:
     return hasattr(tensor, "ds_id") or hasattr(tensor, "_hp_mapping")
 
 
+def has_rate_outside_step(optimizer: object) -> bool:
+    """Return whether ZeRO updates some weights with a rate that it has read before ``optimizer.step``.
+
+    A partial offload copies the rate once. SuperOffload and ZenFlow take steps during the backward pass.
+    """
+    return any(getattr(optimizer, name, None) for name in ("backup_optimizer", "superoffload_cpu_optimizer", "zenflow"))
+
+
 class ZeroTensor(Stored):
     """A parameter of a DeepSpeed engine with ZeRO stage 1, 2 or 3.
 

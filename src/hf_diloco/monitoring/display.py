@@ -20,6 +20,7 @@ from hf_diloco.monitoring.formatting import (
     MISSING,
     cells,
     coverage_lines,
+    damping_line,
     departed_line,
     evaluation_line,
     merges_line,
@@ -145,7 +146,8 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     lines = [f"waiting{gate}"] if (gate := start_gate(status)) else []
     if status.learners:
         lines += [_NO_SYNCER_HINT] if status.state == NO_SYNCER else []
-        lines += [merges_line(status), network_line(status), evaluation_line(status), mirror_line(status)]
+        lines += [merges_line(status), damping_line(status), network_line(status)]
+        lines += [evaluation_line(status), mirror_line(status)]
         lines += coverage_lines(status)[:_MAX_DATASETS]
         if len(status.coverage) > _MAX_DATASETS:
             lines.append(f"data: and {len(status.coverage) - _MAX_DATASETS} more (see status --json)")

@@ -40,7 +40,7 @@ def plain_lines(status: StatusLike) -> list[str]:
 
 def complete_lines(status: Status) -> list[str]:
     """Format the whole status as unwrapped lines."""
-    details = [network_line(status), evaluation_line(status), mirror_line(status)]
+    details = [damping_line(status), network_line(status), evaluation_line(status), mirror_line(status)]
     learners = [_learner_line(learner, status) for learner in status.learners]
     data = [tokens_line(status), *coverage_lines(status), *source_lines(status), overlap_line(status)]
     return _below_headline(status, [*details, *learners, departed_line(status), *data])
@@ -153,6 +153,11 @@ def merges_line(status: Status) -> str:
     if status.syncer_restarts:
         parts.append(f"syncer restarts {count(status.syncer_restarts)}")
     return " · ".join(parts)
+
+
+def damping_line(status: Status) -> str:
+    """Say how much was damped, or why not. Return an empty string if the run has never needed damping."""
+    return f"damping: {word(status.damping, 400)}" if status.damping else ""
 
 
 def _unavailable_shards(status: Status) -> str:

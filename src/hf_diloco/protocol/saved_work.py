@@ -20,10 +20,11 @@ class Work(NamedTuple):
     steps: int = 0
     tokens: int = 0
     examples: int = 0
+    rate_deficit: float = 0.0  # This is the sum of 1 - c over the steps, where c is the damping factor of each.
 
     def since(self, earlier: Work) -> Work:
         """Return the work that was added after an earlier count."""
-        return Work(*(max(count - before, 0) for count, before in zip(self, earlier, strict=True)))
+        return Work._make(max(count - before, 0) for count, before in zip(self, earlier, strict=True))
 
 
 class SentWork(NamedTuple):

@@ -23,7 +23,8 @@ from hf_diloco.protocol.learner.copy_budget import CopyBudget
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
 from hf_diloco.protocol.syncer.crashes import REMEMBERED_STEPS, expected_max_interval
-from hf_diloco.protocol.syncer.damper import COST_RATIO, llama_width, may_damp, merge_budget_seconds
+from hf_diloco.protocol.syncer.damper import llama_width, may_damp
+from hf_diloco.protocol.syncer.damping_control import COST_RATIO, merge_budget_seconds
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
 from hf_diloco.protocol.syncer.flow import Flow

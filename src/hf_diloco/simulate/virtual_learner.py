@@ -21,6 +21,7 @@ from hf_diloco.learner.notice import Notice
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received
 from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.learner.counters import StepRate
 from hf_diloco.protocol.learner.life_cycle import Leaving
 from hf_diloco.protocol.learner.local_fragment import PendingUpdate
 from hf_diloco.protocol.learner.operations import Operation, OperationKind
@@ -389,7 +390,8 @@ class VirtualLearner:
             self._exchange.data.read(self._batch)
         else:
             self.state.counters.record_read(StepRead(round(self._batch_share * self.hello.step.num_examples)))
-        self._exchange.step(getattr(self.model, "loss", None))
+        applied: Schedule = getattr(self.model, "schedule", Schedule())
+        self._exchange.step(getattr(self.model, "loss", None), StepRate(damping_factor=applied.damping_factor))
         assert self._schedule is not None
         self._optimizer.step(self._schedule)
         self._boundary(steps=1, tokens=tokens)

@@ -17,6 +17,7 @@ from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
@@ -138,6 +139,7 @@ class Round(Event, kw_only=True, tag="round"):
     rebase: ms.Rebase | None = None
     damping: Damping | None = None
     update_size: float | None = None  # relative to the fragment; see algorithm/step_rule.py
+    damping_obstacle: DampingObstacle | None = None  # why it was not damped, although the updates were large
 
 
 class Applied(Event, kw_only=True, tag="applied"):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events
 
@@ -61,3 +62,37 @@ class FormatCounts:
         # A merge records no formats if both directions have used the same one.
         download = merge.formats.download if merge.formats else uploads[0]
         self.downloads[download] = self.downloads.get(download, 0) + 1
+
+
+@dataclass
+class DampingTotals:
+    """How many merges were damped, and why others were not. Merges before format 12 are not counted."""
+
+    num_merges: int = 0
+    num_damped: int = 0
+    sum_of_factors: float = 0.0  # of the damped merges
+    num_prevented: dict[DampingObstacle, int] = field(default_factory=dict)
+
+    def add(self, merge: events.Round) -> None:
+        """Count a merge."""
+        self.num_merges += 1
+        if merge.damping is not None:
+            self.num_damped += 1
+            self.sum_of_factors += merge.damping.rate_factor
+        elif merge.damping_obstacle is not None:
+            self.num_prevented[merge.damping_obstacle] = self.num_prevented.get(merge.damping_obstacle, 0) + 1
+
+    def describe(self, num_run_merges: int) -> str | None:
+        """Return one line for the status and the model card, or None if the run has never needed damping."""
+        if not self.num_damped and not self.num_prevented:
+            return None
+        last = "the last " if self.num_merges < num_run_merges else ""
+        line = f"{self.num_damped:,} of {last}{self.num_merges:,} merges"
+        if self.num_damped:
+            line += f", at {self.sum_of_factors / self.num_damped:.2f} times the learning rate on average"
+        if self.num_prevented:
+            obstacle = max(self.num_prevented, key=self.num_prevented.__getitem__)
+            because = "mostly because" if len(self.num_prevented) > 1 else "because"
+            line += f"; {sum(self.num_prevented.values()):,} could not be damped, {because} {obstacle.cause}."
+            line += f" {obstacle.remedy}"
+        return line

@@ -63,7 +63,7 @@ from hf_diloco.storage.rollback import all_checkpoints, fallback_step, is_comple
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import upgrade_metadata
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.run_totals import Evaluation, FormatCounts, Workload
+from hf_diloco.storage.run_totals import DampingTotals, Evaluation, FormatCounts, Workload
 from hf_diloco.storage.script_results import ScriptResults
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
@@ -111,6 +111,7 @@ class Facts:
     rate_limit: float = NO_RATE_LIMIT
     script_results: ScriptResults = field(default_factory=ScriptResults)
     rate_factor: float = 1.0  # of the latest merge; see algorithm/damping.py
+    damping: DampingTotals = field(default_factory=DampingTotals)
 
 
 def save_run(
@@ -463,7 +464,8 @@ class History:
                     self.gone_learners.add(event.learner_id)
                 case events.Round():
                     self.merges.append(event)
-                    self.rate_factor = event.damping.rate_factor if event.damping else 1.0
+                    if any(update.diverged_at is None for update in event.participants):  # It took an outer step.
+                        self.rate_factor = event.damping.rate_factor if event.damping else 1.0
                     self.started = True
                 case events.State():
                     self.states.append(event)

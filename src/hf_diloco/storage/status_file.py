@@ -228,6 +228,9 @@ class Status(Struct, kw_only=True):
     wait_notes: list[str] = field(default_factory=list)  # These describe the long waits, with their remedies.
     automatic_settings: list[str] = field(default_factory=list)  # those that follow the links
     step_seconds: Annotated[float | None, _help("Duration of a step on the learner that sets the pace.")] = None
+    merges_damped: Annotated[int, _help("Merges of updates that were trained at a damped learning rate.")] = 0
+    damping_obstacles: dict[str, int] = field(default_factory=dict)  # merges, by the value of a `DampingObstacle`
+    damping: str | None = None  # how much was damped, or why not and the remedy, if the run has ever needed it
 
     @property
     def is_local(self) -> bool:

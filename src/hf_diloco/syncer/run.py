@@ -22,7 +22,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
-from hf_diloco.protocol.syncer.damper import MergeMeasures
+from hf_diloco.protocol.syncer.damping_control import MergeMeasures
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
@@ -550,6 +550,7 @@ class RunCoordinator:
         for merge in merges:
             self.data.record_merge(merge)
             self.ledger.formats.add(merge)
+            self.ledger.damping.add(merge)
             self._count_work()
             self.checkpointer.record_merge(merge)
             if merge.participants:
@@ -683,6 +684,7 @@ class RunCoordinator:
             recent_losses=self.health.spikes.recent_losses(newest),
             loss_datasets=self.health.spikes.loss_datasets,
             formats=copy.deepcopy(self.ledger.formats),
+            damping=copy.deepcopy(self.ledger.damping),
         )
 
     def save(self) -> None:

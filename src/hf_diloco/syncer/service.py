@@ -290,6 +290,7 @@ class Syncer:
             coverage=self._run.data.coverage(),
             workload=ledger.workload,
             formats=ledger.formats,
+            damping=ledger.damping,
             recipe_position=(status.recipe_step or 0, num_recipe_steps) if num_recipe_steps else None,
         )
         facts |= script_facts(self._run.run_spec)

@@ -38,7 +38,7 @@ from hf_diloco.integrations.shared.position import (
 from hf_diloco.integrations.shared.rescue import saving_on_failure
 from hf_diloco.integrations.shared.scores import finite
 from hf_diloco.learner.description import JoiningScript
-from hf_diloco.learner.warm_up import around_steps
+from hf_diloco.learner.step_hooks import around_steps
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.model.parallelism import check_loop_parallelism
 

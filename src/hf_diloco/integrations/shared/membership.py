@@ -45,6 +45,7 @@ from hf_diloco.learner.momentum import is_scalable
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
+from hf_diloco.learner.step_hooks import undo_after_errors
 from hf_diloco.learner.step_scaling import largest_rate
 from hf_diloco.learner.stop_vote import StopVote
 from hf_diloco.learner.uncompiled import uncompiled
@@ -129,6 +130,9 @@ class Membership:
         self._joined_at = time.monotonic()
         self._versions: object = None  # global fragment versions at the last has_new_merges() call
         self._optimizer = inner_optimizer(script.optimizer)
+        if getattr(script.optimizer, "scaler", None) is not None:
+            # With fp16, Accelerate calls the `step` that the inner optimizer had when it was prepared.
+            undo_after_errors(script.optimizer, self._optimizer)
         self._counter = TokenCounter(model)
         self._num_tokens, self._num_tokenless = 0, 0  # in total; consecutive updates without any
         self._ranks = ranks_of_this_learner()

@@ -4,14 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, InModel, LocalFragment
 from hf_diloco.protocol.learner.step_examples import StepRead, count_examples
 from hf_diloco.protocol.pace import StepTimer
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import Schedule
+
+
+class StepRate(NamedTuple):
+    """What a learner knows about the learning rate of a step."""
+
+    learning_rate: float | None = None  # see `Progress`
+    offer: float | None = None  # see `Progress.rate_offer`
+    damping_factor: float = 1.0  # The optimizer has really applied this, whatever the schedule asked for.
+    damping_obstacle: DampingObstacle | None = None
 
 
 @dataclass
@@ -21,14 +32,14 @@ class Counters:
     steps: int = 0  # completed steps whose token count is known
     tokens: int = 0
     examples: int = 0
+    rate_deficit: float = 0.0  # see `Work`
     steps_overwritten: float = 0.0  # mean over the fragments
     tokens_overwritten: float = 0.0
     examples_overwritten: float = 0.0
     discard_reason: DiscardReason = DiscardReason.UNKNOWN  # of the latest of those tokens
     paused_seconds: float = 0.0  # total time that synchronization has blocked training
     loss: float | None = None
-    learning_rate: float | None = None
-    rate_offer: float | None = None
+    rate: StepRate = field(default_factory=StepRate)  # of the latest step
     timer: StepTimer = field(default_factory=StepTimer)
     newest_outer_step: int = 0  # of the publications received
     num_participants: int = 0  # in the latest one
@@ -36,13 +47,14 @@ class Counters:
     _read: StepRead = field(default_factory=StepRead, init=False)
     # With several ranks or on an accelerator, a step is counted later, when its tokens are known.
     _uncounted_examples: list[int] = field(default_factory=list, init=False)
+    _uncounted_deficits: list[float] = field(default_factory=list, init=False)
     _has_divided: bool = field(default=False, init=False)
     _rounded_off_examples: float = field(default=0.0, init=False)
 
     @property
     def work(self) -> Work:
         """The steps that have been counted, with their tokens and examples."""
-        return Work(self.steps, self.tokens, self.examples)
+        return Work(self.steps, self.tokens, self.examples, self.rate_deficit)
 
     @property
     def num_ended_steps(self) -> int:
@@ -54,7 +66,8 @@ class Counters:
         self._read = read
 
     def end_step(self, schedule: Schedule, *, is_divisible: bool) -> None:
-        """Keep the examples of a step that has followed ``schedule`` until :meth:`count` includes that step."""
+        """Keep the examples and the rate of a step that has followed ``schedule`` until :meth:`count` includes it."""
+        self._uncounted_deficits.append(1 - self.rate.damping_factor)
         self._has_divided |= schedule.batch_share != 1
         num_examples = count_examples(self._read, schedule, is_divisible=is_divisible, has_divided=self._has_divided)
         num_examples += self._rounded_off_examples
@@ -67,7 +80,15 @@ class Counters:
         self.steps += num_steps
         self.tokens += num_tokens
         self.examples += sum(self._uncounted_examples[:num_steps])
+        self.rate_deficit += sum(self._uncounted_deficits[:num_steps])
         del self._uncounted_examples[:num_steps]
+        del self._uncounted_deficits[:num_steps]
+
+    def rate_factor(self, fragment: LocalFragment) -> float:
+        """Return the mean damping factor of a fragment's unmerged steps."""
+        num_steps = self.steps - fragment.accounted_steps
+        deficit = max(self.rate_deficit - fragment.accounted_rate_deficit, 0.0)
+        return 1 - deficit / num_steps if num_steps else 1.0
 
     def record_publication(self, message: ms.Publication, learner_id: int) -> None:
         """Record what a publication says about the run."""
@@ -84,6 +105,7 @@ class Counters:
             fragment.accounted_steps += applied.merged.steps
             fragment.accounted_tokens += applied.merged.tokens
             fragment.accounted_examples += applied.merged.examples
+            fragment.accounted_rate_deficit += applied.merged.steps * (1 - applied.merged.rate_factor)
             fragment.asked_at = None
         if applied.discards_progress:
             applied.overwritten_steps = self.steps - fragment.accounted_steps
@@ -93,6 +115,7 @@ class Counters:
             fragment.accounted_steps = self.steps
             fragment.accounted_tokens = self.tokens
             fragment.accounted_examples = self.examples
+            fragment.accounted_rate_deficit = self.rate_deficit
             fragment.asked_at = None
 
     def report(self, global_step: int, *, finished: bool) -> ms.Progress:
@@ -104,8 +127,8 @@ class Counters:
             examples=self.examples,
             step_seconds=max(self.timer.step_seconds, 1e-6),
             loss=self.loss,
-            learning_rate=self.learning_rate,
-            rate_offer=self.rate_offer,
+            learning_rate=self.rate.learning_rate,
+            rate_offer=self.rate.offer,
             finished=finished,
             tokens_overwritten=round(self.tokens_overwritten),
             examples_overwritten=round(self.examples_overwritten),
@@ -121,15 +144,21 @@ class Counters:
         - ``diloco/participants``: number of learners in the newest merge.
         - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
         - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
+        - ``diloco/learning_rate``: largest rate of the latest step, with damping. Absent if it is a tensor on a GPU.
+        - ``diloco/damping_factor``: factor by which damping has multiplied that rate, or 1.
         """
         held = [fragment.version.outer_step for fragment in fragments if fragment.version is not None]
         accounted = sum(fragment.accounted_tokens for fragment in fragments) / max(len(fragments), 1)
         merged_fraction = (accounted - self.tokens_overwritten) / self.tokens if self.tokens else 0.0
-        return {
+        metrics = {
             "diloco/outer_step": min(self.newest_outer_step, total_steps),  # the last merges come after the end
             "diloco/staleness": self.newest_outer_step - sum(held) / len(held) if held else 0.0,
             "diloco/participants": self.num_participants,
             "diloco/steps_overwritten": self.steps_overwritten,
             "diloco/merged_fraction": merged_fraction,
             "diloco/goodput": merged_fraction,
+            "diloco/damping_factor": self.rate.damping_factor,
         }
+        if self.rate.learning_rate is not None:
+            metrics["diloco/learning_rate"] = self.rate.learning_rate
+        return metrics

@@ -114,6 +114,7 @@ class LocalFragment:
     accounted_steps: int = 0  # merged or discarded
     accounted_tokens: int = 0
     accounted_examples: int = 0
+    accounted_rate_deficit: float = 0.0
     applied: InModel = field(default_factory=InModel)
     changed_at: int = 0  # inner step at which the global parameters last changed
     interval_steps: int = 0  # inner steps between the last two changes of the global parameters
@@ -195,12 +196,14 @@ class LocalFragment:
     def saved(self) -> SavedFragment:
         """Return the state to store in a checkpoint."""
         diverged_at = self.applied.version.outer_step if self.diverged_at is None else self.diverged_at
-        accounted = Work(self.accounted_steps, self.accounted_tokens, self.accounted_examples)
+        accounted = Work(
+            self.accounted_steps, self.accounted_tokens, self.accounted_examples, self.accounted_rate_deficit
+        )
         return SavedFragment(accounted, self.last_sent, diverged_at)
 
     def restore(self, saved: SavedFragment, accounted: Work, steps: int) -> None:
         """Continue from a checkpoint of the inner step ``steps``. It has no anchor, so unmerged steps are diverged."""
-        self.accounted_steps, self.accounted_tokens, self.accounted_examples = accounted
+        self.accounted_steps, self.accounted_tokens, self.accounted_examples, self.accounted_rate_deficit = accounted
         self.merged_until = accounted.steps
         self.last_sent = saved.last_sent
         self.changed_at = steps

@@ -21,13 +21,14 @@ from typing import TYPE_CHECKING, Any
 from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner import life_cycle
 from hf_diloco.protocol.learner.auxiliary_budget import AuxiliaryBudget
 from hf_diloco.protocol.learner.auxiliary_fetch import AuxiliaryFetch
 from hf_diloco.protocol.learner.auxiliary_outbox import AuxiliaryOutbox, AuxiliarySnapshot
 from hf_diloco.protocol.learner.copy_budget import CopyBudget
-from hf_diloco.protocol.learner.counters import Counters
+from hf_diloco.protocol.learner.counters import Counters, StepRate
 from hf_diloco.protocol.learner.life_cycle import AFTER_LOOP, Leaving, LeavingEvent, Stage, StageEvent
 from hf_diloco.protocol.learner.link_state import LinkState
 from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, LocalFragment, PendingUpdate, SentUpdate
@@ -135,6 +136,10 @@ class LearnerState:
         return max(self.welcome.sync_every, self.link.interval_steps)
 
     @property
+    def _damping_obstacle(self) -> DampingObstacle | None:
+        return self._hello.damping_obstacle or self.counters.rate.damping_obstacle
+
+    @property
     def schedule(self) -> Schedule:
         """The schedule that was applied last."""
         return self._hello.schedule[0] if self._hello.schedule else Schedule()
@@ -194,7 +199,13 @@ class LearnerState:
         tokens = sum(fragment.accounted_tokens for fragment in self.fragments) // num_fragments
         examples = sum(fragment.accounted_examples for fragment in self.fragments) // num_fragments
         copies_per_step = self._copy_budget.copies_per_step(report.step_seconds) if self._copy_budget else 0.0
-        return replace(report, tokens_accounted=tokens, examples_accounted=examples, copies_per_step=copies_per_step)
+        return replace(
+            report,
+            tokens_accounted=tokens,
+            examples_accounted=examples,
+            copies_per_step=copies_per_step,
+            damping_obstacle=self._damping_obstacle,
+        )
 
     def stamped(self, message: ms.Message, num_bytes: int, now: float) -> ms.Message:
         """Add the measurements of the link to a message that is about to be sent with ``num_bytes`` of payload."""
@@ -255,6 +266,7 @@ class LearnerState:
         return replace(
             hello,
             global_step=self.clock.global_step,
+            damping_obstacle=self._damping_obstacle,
             held=held,
             applied_at=applied_at,
             kept=kept,
@@ -389,7 +401,7 @@ class LearnerState:
         if saved is None or not message.accounted:
             return
         self.continued = saved
-        self.counters.steps, self.counters.tokens, self.counters.examples = saved.trained
+        self.counters.steps, self.counters.tokens, self.counters.examples, self.counters.rate_deficit = saved.trained
         self.counters.tokens_overwritten = saved.tokens_overwritten
         self.counters.examples_overwritten = saved.examples_overwritten
         self.counters.timer.step_seconds = saved.step_seconds
@@ -460,14 +472,11 @@ class LearnerState:
         self.phases.begin(now)
         self.has_trained = self.has_trained or self.continued is not None
 
-    def step(
-        self, loss: float | None, now: float, learning_rate: float | None = None, rate_offer: float | None = None
-    ) -> None:
+    def step(self, loss: float | None, now: float, rate: StepRate | None = None) -> None:
         """Record one inner step and its duration."""
         self.clock.step()
         self.counters.loss = loss
-        self.counters.learning_rate = learning_rate
-        self.counters.rate_offer = rate_offer
+        self.counters.rate = rate or StepRate()
         self.has_trained = True
         self.counters.end_step(self.schedule, is_divisible=self._hello.step.num_parts > 1)
         self.counters.timer.step(now)
@@ -627,6 +636,7 @@ class LearnerState:
             steps=self.counters.steps - fragment.accounted_steps,
             tokens=self.counters.tokens - fragment.accounted_tokens,
             examples=self.counters.examples - fragment.accounted_examples,
+            rate_factor=self.counters.rate_factor(fragment),
             anchor=cut.version,
             wire_format=ask.wire_format or self.welcome.wire_format,
             held_seconds=cut.held_seconds,

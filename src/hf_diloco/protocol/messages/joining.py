@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 from hf_diloco.protocol.messages.measuring import Stamped
 from hf_diloco.protocol.messages.versions import Rounding, Version
@@ -54,6 +55,7 @@ class Hello:
     schedule: tuple[Schedule, int] | None = None  # This repeats its last `ScheduleApplied`, which may be lost.
     step: StepSpec = field(default_factory=StepSpec)
     stands_for: int = 0  # In a simulation, a small model gets the limits of one with this many parameters.
+    damping_obstacle: DampingObstacle | None = None  # See `Progress`.
 
     @property
     def num_parameters(self) -> int:

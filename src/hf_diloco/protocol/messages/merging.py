@@ -32,6 +32,7 @@ class Update(Stamped):
     steps: int  # The update holds this many inner steps, which no earlier merge includes.
     tokens: int
     examples: int = 0
+    rate_factor: float = 1.0  # This is the mean damping factor that the learner has really applied to those steps.
     anchor: Version  # The payload is this version's value minus the learner's parameters.
     wire_format: str
     held_seconds: float  # The request waited this long for the step boundary that answered it.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages.measuring import Stamped
 from hf_diloco.protocol.messages.script_results import WeightsId
@@ -26,6 +27,7 @@ class Progress(Stamped):
     tokens_accounted: int = 0  # This many tokens are merged or discarded, averaged over fragments.
     learning_rate: float | None = None  # This is the largest rate among the parameter groups in the latest step.
     rate_offer: float | None = None  # The learner proposes this as `Schedule.rate_limit`.
+    damping_obstacle: DampingObstacle | None = None  # It cannot lower the rate of all its weights for this reason.
     is_ahead: bool = False  # This report overtakes the final buffers and files, and is repeated after them.
     phase_seconds: tuple[float, float, float] | None = None  # It has spent this long starting, training and finishing.
     expects_end: bool = False  # Its schedule has no step left, so it waits for `Stop` or `SetSchedule`.

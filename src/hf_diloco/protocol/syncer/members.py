@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from hf_diloco._deprecated import renamed
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.link_meter import LinkMeter
 from hf_diloco.protocol.messages import RoundId, Version
 from hf_diloco.protocol.pace import Average
@@ -123,7 +124,9 @@ class Member:
     applied_at: float = 0.0  # when it last acknowledged a global update
     last_applied: int | None = None  # the fragment of that update, on its present connection
     apply_lag_steps: int = 0  # see Hello
-    may_damp: bool = False  # see damper.py
+    may_damp: bool = False  # whether the run's settings, and its model and optimizer, can gain from damping
+    has_scalable_optimizer: bool = False  # see StepSpec
+    damping_obstacle: DampingObstacle | None = None  # see Progress
     num_held: int = 0  # number of fragments of which it holds a version
     tokens: int = 0  # trained in `steps`
     throughput: Throughput = field(default_factory=Throughput)

@@ -27,6 +27,7 @@ from typing import NamedTuple
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.core.encodings import format_of
 from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.messages import (
     NO_ROUND,
     Ask,
@@ -91,6 +92,7 @@ class MergeRound:
     copies: KeptCopies | None = None
     rebase: Rebase | None = None
     damping: Damping | None = None
+    damping_obstacle: DampingObstacle | None = None  # why it is not damped, if it should be
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,8 @@ from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
 from hf_diloco.protocol.syncer.answers import Answers
 from hf_diloco.protocol.syncer.crashes import Crashes
-from hf_diloco.protocol.syncer.damper import Damper, MergeMeasures
+from hf_diloco.protocol.syncer.damper import Damper
+from hf_diloco.protocol.syncer.damping_control import MergeMeasures
 from hf_diloco.protocol.syncer.deliveries import Deliveries
 from hf_diloco.protocol.syncer.delivery_times import DeliveryTimes
 from hf_diloco.protocol.syncer.departures import Departures
@@ -224,7 +225,7 @@ class Rounds:
     def merged(self, round_id: RoundId, now: float, measures: MergeMeasures | None = None) -> list[Action]:
         """Record that a ``MergeRound`` is complete, and return the actions that publish it."""
         if (round := self.open_rounds.take_merged(round_id)) is not None:
-            self.damper.end_merge(round.fragment_index, self.outer_step, measures or MergeMeasures())
+            self.damper.end_merge(round.fragment_index, measures or MergeMeasures())
             self._take_version(round, now)
             self._actions += self.deliveries.stop_if_delivered(now)
         return self._next_actions(now)
@@ -421,6 +422,7 @@ class Rounds:
             return
         member.global_step = max(member.global_step, message.global_step)
         member.steps_at_return = min(member.steps_at_return, message.steps)
+        self.damper.record_obstacle(member, message.damping_obstacle)
         if message.step_seconds > 0:
             member.step_seconds = message.step_seconds
         if 0 <= message.copies_per_step <= len(self.current):
@@ -496,8 +498,10 @@ class Rounds:
         if not isinstance(action, MergeRound):
             return action
         interval, step_seconds = self._due.interval, self.traffic.step_seconds
-        damping = self.damper.begin_merge(action.fragment_index, self.outer_step, interval, step_seconds)
-        return replace(self.rivals.adjusted(action, self._num_steps_left), damping=damping)
+        updates = self.open_rounds.opened[action.fragment_index].updates.values()
+        damping = self.damper.begin_merge(action.fragment_index, updates, self.outer_step, interval, step_seconds)
+        obstacle = None if damping else self.damper.obstacle
+        return replace(self.rivals.adjusted(action, self._num_steps_left), damping=damping, damping_obstacle=obstacle)
 
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""

@@ -15,7 +15,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.run_totals import FormatCounts, Workload
+from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
 from hf_diloco.storage.script_results import ScriptResults
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.status.accounting import Account
@@ -36,6 +36,7 @@ def run_facts(
     workload: Workload | None = None,
     formats: FormatCounts | None = None,
     recipe_position: tuple[int, int] | None = None,
+    damping: DampingTotals | None = None,
 ) -> dict[str, str]:
     """Return the training details for the model card. ``num_participants`` is the total over all merges."""
     accounts = list(accounts)
@@ -56,6 +57,7 @@ def run_facts(
     if recipe_position is not None:
         recipe_step, num_recipe_steps = recipe_position
         steps = {"recipe steps": f"{recipe_step:,} of {num_recipe_steps:,}"}
+    damped = damping.describe(num_merges) if damping is not None else None
     return {
         "learners": f"{sum(item.num_learners for item in accounts)}",
         **steps,
@@ -66,6 +68,7 @@ def run_facts(
         "outer optimizer": config.outer_optimizer
         or f"SGD, learning rate {config.outer_lr}, Nesterov momentum {momentum}{boost}",
         "merge rule": rule_of(config).description or config.merge,
+        **({"damping": damped} if damped else {}),
         "steps taken during a merge": "kept" if config.on_arrival == "carry" else "overwritten",
         "wire format": wire_format,
     }

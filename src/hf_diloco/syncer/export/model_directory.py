@@ -110,6 +110,7 @@ def export_checkpoint(saved: SavedRun, out: Path) -> str | None:
         coverage=saved.facts.coverage,
         workload=saved.facts.workload,
         formats=saved.facts.formats,
+        damping=saved.facts.damping,
     )
     facts |= script_facts(saved.run_spec)
     notice = export_model(saved.lazy_tensors(), saved.auxiliary_tensors, saved.checkpoint.files, out, facts)

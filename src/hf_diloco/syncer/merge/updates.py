@@ -14,6 +14,7 @@ from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, MergeRound
 from hf_diloco.storage import events
@@ -88,6 +89,7 @@ def round_event(
         formats=action.formats,
         rebase=report.rebase,
         damping=action.damping,
+        damping_obstacle=action.damping_obstacle,
         update_size=report.update_size,
     )
 
@@ -134,6 +136,7 @@ class Updates:
         self._collected: dict[ms.RoundId, _Collected] = {}
         self._merging: dict[ms.RoundId, MergeRound] = {}
         self._has_damped = False
+        self._logged_obstacles: set[DampingObstacle] = set()
 
     @property
     def is_merging(self) -> bool:
@@ -156,6 +159,8 @@ class Updates:
             raise MessageError(f"an update cannot have {message.steps} steps and {message.tokens} tokens")
         if message.examples < 0:
             raise MessageError(f"an update cannot have {message.examples} examples")
+        if not 0 < message.rate_factor <= 1:
+            raise MessageError(f"an update cannot have a rate factor of {message.rate_factor}")
         if not message.steps:
             return message, None
         loss = self._ledger.account(arrived.learner_id).loss
@@ -225,10 +230,7 @@ class Updates:
     def merge(self, action: MergeRound) -> list[events.Round]:
         """Start a merge and return any merges that have completed, as :meth:`poll` does."""
         self._compare(action.round)
-        if action.damping and not self._has_damped:
-            self._has_damped = True
-            text = "[syncer · step %d] Damping the large updates: learners lower their rate, and merges make up for it."
-            logger.info(text, self._outer_step())
+        self._log_damping(action)
         self._merging[action.round] = action
         index = action.fragment_index
         self._collected.setdefault(action.round, _Collected(index))  # the final rounding has no updates
@@ -246,6 +248,18 @@ class Updates:
         )
         self._command(index, command)
         return self.poll()
+
+    def _log_damping(self, action: MergeRound) -> None:
+        """Say when damping first begins, and when each obstacle first prevents it."""
+        if action.damping and not self._has_damped:
+            self._has_damped = True
+            text = "[syncer · step %d] Damping the large updates: learners lower their rate, and merges make up for it."
+            logger.info(text, self._outer_step())
+        obstacle = action.damping_obstacle
+        if obstacle is not None and obstacle not in self._logged_obstacles:
+            self._logged_obstacles.add(obstacle)
+            text = "[syncer · step %d] Large updates are not damped, because %s. %s"
+            logger.info(text, self._outer_step(), obstacle.cause, obstacle.remedy)
 
     def poll(self) -> list[events.Round]:
         """Commit and return the local shard's merges that have been written to disk."""

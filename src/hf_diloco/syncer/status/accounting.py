@@ -17,7 +17,7 @@ from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.members import RETIRED
 from hf_diloco.storage import events
-from hf_diloco.storage.run_totals import Evaluation, FormatCounts, Workload, of_stage
+from hf_diloco.storage.run_totals import DampingTotals, Evaluation, FormatCounts, Workload, of_stage
 from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens
 from hf_diloco.syncer.status.bottleneck import RecentMerges
 
@@ -297,6 +297,7 @@ class Ledger:
         self.recent = RecentMerges()
         self.workload: Workload | None = None
         self.formats = FormatCounts()
+        self.damping = DampingTotals()
         self._num_fragments = num_fragments
         self._restorable: dict[int, Account] = {}  # included in the account RETIRED, oldest first
         self._rates: defaultdict[str, Rate] = defaultdict(Rate)
@@ -310,6 +311,7 @@ class Ledger:
         self.accounts = {values["learner_id"]: Account(**values) for values in copy.deepcopy(facts.accounts)}
         self.workload = facts.workload
         self.formats = copy.deepcopy(facts.formats)
+        self.damping = copy.deepcopy(facts.damping)
         self.num_merges = facts.num_merges
         self.num_participants = facts.num_participants
         self.bytes_received = facts.bytes_received
@@ -318,6 +320,7 @@ class Ledger:
         for merge in merges:
             self.add_merge(merge.participants)
             self.formats.add(merge)
+            self.damping.add(merge)
             self.bytes_received += merge.bytes_received
             self.bytes_sent += merge.bytes_published * len(merge.participants)
             for participant in merge.participants:
@@ -375,6 +378,7 @@ class Ledger:
             bytes_sent=self.bytes_sent,
             workload=self.workload,
             formats=copy.deepcopy(self.formats),
+            damping=copy.deepcopy(self.damping),
         )
 
     def keep_losses_of(self, later: Ledger) -> None:
@@ -438,6 +442,7 @@ class Ledger:
     def recount(self, merges: Iterable[events.Round]) -> None:
         """Recompute the merge count and the merged token counts from the given merges."""
         self.num_merges = self.num_participants = 0
+        self.damping = DampingTotals()
         if self.workload is not None:
             self.workload = self.workload._replace(num_steps=0, num_tokens=0)
         for account in self.accounts.values():
@@ -445,6 +450,7 @@ class Ledger:
             account.merged_examples = {}
         for merge in merges:
             self.add_merge(merge.participants)
+            self.damping.add(merge)
 
     def account(self, learner_id: int) -> Account:
         """Return the :class:`Account` with a learner's token counts, creating it if needed."""
@@ -515,6 +521,9 @@ class Ledger:
         best = self.best_evaluation()
         return Status(
             merges=self.num_merges,
+            merges_damped=self.damping.num_damped,
+            damping_obstacles={obstacle.value: number for obstacle, number in self.damping.num_prevented.items()},
+            damping=self.damping.describe(self.num_merges),
             last_participants=self.last_participants,
             mean_participants=self.num_participants / self.num_merges if self.num_merges else None,
             bytes_received=self.bytes_received,
