@@ -353,6 +353,36 @@ def test_preempted_loop_saves_and_resumes(start, tmp_path, accumulate, batch, di
     assert "resuming with the restored optimizer state" in caplog.text
 
 
+def test_failed_step_restores_the_rate_under_a_gradient_scaler(start):
+    loop = Loop(start(total_steps=30, lr_scale=0.5), learner_id=0)
+    inner, scaler = loop.optimizer.optimizer, torch.amp.GradScaler("cpu")
+    loop.optimizer.__setstate__({"scaler": scaler})  # Accelerate gives it one only on a GPU.
+    (group,), rates = inner.param_groups, []
+
+    def run_out_of_memory(*_):
+        rates.append(group["lr"])
+        raise torch.OutOfMemoryError
+
+    with loop.diloco:
+        group["lr"] = 0.25
+        scaler.scale(loop.model(**next(iter(loop.loader))).loss).backward()
+        with inner.register_step_pre_hook(run_out_of_memory), pytest.raises(torch.OutOfMemoryError):
+            loop.optimizer.step()
+        assert (rates, group["lr"]) == ([0.125], 0.25)
+        loop.diloco.leave()
+
+
+@pytest.mark.parametrize("obstacle", ["other_weights", "new_hooks"])
+def test_syncer_learns_that_the_optimizer_cannot_be_damped(start, obstacle):
+    run = start(total_steps=6)
+    loop = Loop(run, max_steps=6)
+    inner = loop.optimizer.optimizer
+    if obstacle == "other_weights":
+        inner.param_groups[0]["params"].pop()
+    loop.train(6, at=lambda _: obstacle == "new_hooks" and inner.register_step_pre_hook(lambda *_: None))
+    assert run.syncer._run.rounds.members[0].damping_obstacle == obstacle
+
+
 def test_data_order_differs_by_learner_without_distribution(start):
     orders = []
     for learner_id in (0, 1, 0):

@@ -227,6 +227,8 @@ def test_status_shows_the_damped_rate_and_the_script_logs_its_own(run, monkeypat
     run.train(trainer)
     assert [entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry] == [1e-3] * 4
     assert run.syncer.status()["learners"][0]["learning_rate"] == 5e-4
+    last = trainer.state.log_history[3]
+    assert (last["diloco/learning_rate"], last["diloco/damping_factor"]) == (5e-4, 0.5)
 
 
 def test_learner_takes_no_step_in_a_run_that_has_all_its_tokens(run, monkeypatch):

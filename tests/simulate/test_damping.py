@@ -1,6 +1,7 @@
 """Tests when a run damps its learners' rate, and how much of the syncer's time it spends on whitening."""
 
 import math
+import statistics
 from dataclasses import replace
 
 import pytest
@@ -8,9 +9,11 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core.settings import config_from_stored, config_to_dict
+from hf_diloco.monitoring.formatting import complete_lines
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.simulate.real_size import RealSize
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.syncer.merge import updates
 
 pytestmark = pytest.mark.fast
 
@@ -62,6 +65,7 @@ class Run(VirtualRun):
         config = SyncerConfig(total_steps=NUM_STEPS, sync_every=INTERVAL, num_fragments=2, **settings)
         config = config_from_stored(config_to_dict(config) | {"revision": revision})
         models = [Wandering(seed, sizes, **dict(model)) for seed in range(num_learners)]
+        self.models = models
         self.factors = models[0].factors
         self.merges = []
         speeds = [Speed(step_seconds=step_seconds)] * num_learners
@@ -76,6 +80,10 @@ class Run(VirtualRun):
         return self
 
     @property
+    def status(self):
+        return self.syncer.ledger.status({}, self.now)
+
+    @property
     def block_rows(self):
         return [merge["damping"][1] for merge in self.merges if merge.get("damping")]
 
@@ -85,12 +93,14 @@ def test_rate_falls_only_for_large_updates(size, factors):
     """A size of 0.064 asks for 0.56, which is within the hysteresis of two levels."""
     run = Run(size).finished()
     assert min(run.factors) == run.factors[-1] in factors
-    assert bool(run.block_rows) == (factors != [1])
+    assert bool(run.block_rows) == bool(run.status.damping) == (factors != [1])
+    assert run.status.merges_damped == len(run.block_rows)
 
 
 @pytest.mark.parametrize(("num_learners", "factor"), [(1, 1), (2, 0.707), (3, 0.577), (6, 0.5)])
 def test_few_learners_limit_the_factor(num_learners, factor):
-    assert min(Run(LARGE, num_learners=num_learners).finished().factors) == factor
+    run = Run(LARGE, num_learners=num_learners).finished()
+    assert (min(run.factors), run.status.damping_obstacles) == (factor, {})
 
 
 def test_rate_returns_as_updates_shrink():
@@ -99,11 +109,19 @@ def test_rate_returns_as_updates_shrink():
 
 
 def test_merge_gets_the_mean_factor_of_its_steps():
-    run = Run(0.01, LARGE).finished()
-    for merge in run.merges[:-2]:
-        update = merge["participants"][0]
-        mean = sum(run.factors[update["at_step"] - update["steps"] : update["at_step"]]) / update["steps"]
-        assert (merge.get("damping") or [1])[0] == pytest.approx(mean, abs=0.13)
+    run = Run(0.01, LARGE, num_learners=3)
+    run.set_speed(1, Speed(step_seconds=1.5, link_seconds=0.8))
+    run.at(34, lambda: run.cut(2, seconds=7))  # It misses the start of damping.
+    merges = [merge for merge in run.finished().merges if merge["participants"]]
+    for merge in merges:
+        total = weight = 0
+        for update in (one for one in merge["participants"] if one.get("diverged_at") is None):
+            factors = run.models[update["learner_id"]].factors[update["at_step"] - update["steps"] : update["at_step"]]
+            total += update["weight"] * statistics.fmean(factors)
+            weight += update["weight"]
+        mean = total / weight if weight else 1
+        assert (merge.get("damping") or [1])[0] == pytest.approx(mean if mean < 2**-0.125 else 1, abs=0.0005)
+    assert len({merge["damping"][0] for merge in merges if merge.get("damping")}) > 2
 
 
 def test_last_learner_returns_to_its_own_rate():
@@ -128,13 +146,21 @@ def test_last_learner_returns_to_its_own_rate():
         {"model": {"width": 32}},
         {"model": {"adapters": ("weight",)}},
         {"model": {"uses_muon": True}},
-        {"model": {"step_spec": StepSpec()}},
     ],
     ids=str,
 )
 def test_stored_runs_explicit_settings_and_other_models_are_not_damped(options):
     run = Run(LARGE, num_learners=2, **options).finished()
+    assert (set(run.factors), run.block_rows, run.status.damping) == ({1}, [], None)
+
+
+def test_status_says_why_large_updates_were_not_damped():
+    run = Run(LARGE, num_learners=2, model={"step_spec": StepSpec()}).finished()
     assert (set(run.factors), run.block_rows) == ({1}, [])
+    num_prevented = run.status.damping_obstacles["optimizer"]
+    assert len(run.merges) / 2 < num_prevented < len(run.merges)
+    line = f"0 of {len(run.merges)} merges; {num_prevented} could not be damped, because a learner's optimizer"
+    assert any(line in text and "Use Adam" in text for text in complete_lines(run.status))
 
 
 def test_learner_with_another_optimizer_suspends_damping_only_while_it_is_connected():
@@ -152,11 +178,15 @@ def test_matrix_that_is_wider_than_one_block_is_damped():
 
 
 @pytest.mark.parametrize(("step_seconds", "allowed_rows"), [(10, [64]), (1.5, range(8, 33)), (0.5, [None])])
-def test_blocks_fit_the_spare_time_of_the_syncer(step_seconds, allowed_rows):
+def test_blocks_fit_the_spare_time_of_the_syncer(step_seconds, allowed_rows, monkeypatch):
+    logged = []
+    monkeypatch.setattr(updates.logger, "info", lambda text, *values: logged.append(text % values))
     options = {"step_seconds": step_seconds, "stands_for": RealSize(10**8, num_syncer_cores=1), "num_learners": 2}
     run, undamped = Run(LARGE, **options).finished(), Run(LARGE, revision=2, **options).finished()
     assert len(run.merges) == len(undamped.merges)
     assert (run.merges[-3].get("damping") or [1, None])[1] in allowed_rows
+    is_busy = allowed_rows == [None]
+    assert sum("too busy" in text for text in logged) == ("too busy" in run.status.damping) == is_busy
 
 
 def test_learner_that_leaves_does_not_wait_for_large_blocks():

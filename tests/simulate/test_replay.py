@@ -15,14 +15,17 @@ from whole.in_process_world import RestartWorld, World, make_model, parameters, 
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.launcher.outcome import RunResult, progress_lines
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.protocol.syncer import damper
+from hf_diloco.protocol.syncer import damping_control
 from hf_diloco.simulate.cluster import Cluster
 from hf_diloco.simulate.recording import Recording
 from hf_diloco.simulate.replay import Replay
 from hf_diloco.simulate.taped_run import run_on_tape
-from hf_diloco.storage.saved_run import History
+from hf_diloco.storage.saved_run import History, latest_run
+from hf_diloco.storage.status_file import as_status
 from hf_diloco.storage.tape import read_tape
+from hf_diloco.syncer.export.model_directory import export_checkpoint
 
 pytestmark = pytest.mark.fast
 
@@ -258,7 +261,7 @@ def wander(world, learner_id, *, model, is_done, dies=lambda: False):
 
 
 def test_damped_run_replays_and_its_tape_tells_the_rate_to_resume_with(tmp_path, monkeypatch):
-    monkeypatch.setattr(damper, "merge_budget_seconds", lambda *_: 1000.0)
+    monkeypatch.setattr(damping_control, "merge_budget_seconds", lambda *_: 1000.0)
     world = World(tmp_path, expected_learners=2, min_quorum=2, sync_every=8)
     model, last_steps = nn.Linear(48, 48, bias=False), {}
 
@@ -278,3 +281,30 @@ def test_damped_run_replays_and_its_tape_tells_the_rate_to_resume_with(tmp_path,
     history = History(known_learners=set(), gone_learners=set(), incarnation=0).read(tape[: first + 1])
     assert history.rate_factor == tape[first]["damping"][0] < 1
     assert history.read([tape[first] | {"damping": None}]).rate_factor == 1
+
+
+def test_totals_of_damping_survive_a_crash_and_reach_the_summary_and_the_card(tmp_path, monkeypatch):
+    monkeypatch.setattr(damping_control, "merge_budget_seconds", lambda *_: 1000.0)
+    world = RestartWorld(tmp_path, expected_learners=2, min_quorum=2, sync_every=8)
+    model = nn.Linear(48, 48, bias=False)
+
+    def num_damped(incarnation):
+        return sum(bool(line.get("damping")) and line["version"][0] == incarnation for line in world.tape("round"))
+
+    def has_damped_after_restart(*_):
+        threading.Event().wait(0.003)  # a step takes time
+        return num_damped(incarnation=2) > 0
+
+    for learner_id in range(2):
+        world.start(wander, world, learner_id, model=copy.deepcopy(model), is_done=has_damped_after_restart)
+    wait_until(lambda: num_damped(incarnation=1), "a damped merge")
+    world.kill_syncer()
+    world.restart_syncer()
+    world.join()
+    status = as_status(world.syncer.status())
+    assert status.merges_damped == num_damped(1) + num_damped(2)
+    assert status.damping.startswith(f"{status.merges_damped} of {status.merges} merges, at 0.")
+    assert f"Damping: {status.damping}" in progress_lines(RunResult(True, {}, None, False), status, 0.0)
+    assert f"- damping: {status.damping}\n" in (world.directory.model / "README.md").read_text()
+    export_checkpoint(latest_run(world.directory), tmp_path / "export")
+    assert f"- damping: {status.damping}\n" in (tmp_path / "export" / "README.md").read_text()
