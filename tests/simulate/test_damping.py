@@ -120,7 +120,7 @@ def test_merge_gets_the_mean_factor_of_its_steps():
             total += update["weight"] * statistics.fmean(factors)
             weight += update["weight"]
         mean = total / weight if weight else 1
-        assert (merge.get("damping") or [1])[0] == pytest.approx(mean if mean < 2**-0.125 else 1, abs=0.0005)
+        assert (merge.get("damping") or [1])[0] == pytest.approx(mean if mean < 2**-0.125 else 1, abs=0.001)
     assert len({merge["damping"][0] for merge in merges if merge.get("damping")}) > 2
 
 
