@@ -49,9 +49,9 @@ def test_examples_are_counted_with_their_step_when_its_tokens_arrive_late():
         counters.record_read(StepRead(num_examples))
         counters.end_step(Schedule(), is_divisible=True)
     counters.count(num_steps=1, num_tokens=20)
-    assert counters.work == (1, 20, 2)
+    assert counters.work == (1, 20, 2, 0)
     counters.count(num_steps=2, num_tokens=100)
-    assert counters.work == (3, 120, 12)
+    assert counters.work == (3, 120, 12, 0)
 
 
 @pytest.mark.parametrize(("ends", "expected"), [([48, 49], 1), ([1, 3], 1.2), ([2, 4, 5], 1.8)])
