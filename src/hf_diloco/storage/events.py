@@ -138,7 +138,7 @@ class Round(Event, kw_only=True, tag="round"):
     formats: ms.Formats | None = None  # None if both are the run's setting
     rebase: ms.Rebase | None = None
     damping: Damping | None = None
-    update_size: float | None = None  # relative to the fragment; see algorithm/step_rule.py
+    update_size: float | None = None  # relative to the fragment; see algorithm/rules/default.py
     damping_obstacle: DampingObstacle | None = None  # why it was not damped, although the updates were large
 
 
