@@ -278,6 +278,7 @@ MOVED_NAMES = {
     "learner.shard_feed.ShardFeed": "learner.data.file_feed.FileFeed",
     "learner.undone.Undone": "learner.overwrite_check.OverwriteCheck",
     "learner.warm_up.has_learned": "learner.warm_up.has_optimizer_state",
+    "learner.warm_up.scheduled_rates": "learner.step_hooks.scheduled_rates",
     "links.courier.Courier": "links.torch_rpc.client.RpcClient",
     "links.courier.in_words": "links.torch_rpc.client.describe_disconnect",
     "links.direct.connection.Kind": "links.direct.connection.FrameKind",
