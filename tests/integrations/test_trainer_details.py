@@ -21,7 +21,7 @@ METRICS = {
     f"diloco/{name}"
     for name in (
         "outer_step", "staleness", "participants", "steps_overwritten", "bytes_sent", "bytes_received", "goodput",
-        "merged_fraction",
+        "merged_fraction", "learning_rate", "damping_factor",
     )
 }  # fmt: skip
 

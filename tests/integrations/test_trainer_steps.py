@@ -156,7 +156,7 @@ def test_console_prints_the_keys_of_plain_training(run, capsys, disable_tqdm):
     run.train(joined)
     assert printed_keys() == expected != []
     for logs in tracked, joined.state.log_history:
-        assert [sum(name.startswith("diloco/") for name in log) for log in logs] == [8, 8]
+        assert [sum(name.startswith("diloco/") for name in log) for log in logs] == [10, 10]
 
 
 @pytest.mark.parametrize("length", [{"max_steps": 4}, {"num_train_epochs": 1}])
