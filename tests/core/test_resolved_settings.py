@@ -5,6 +5,7 @@ import pickle
 from copy import deepcopy
 from dataclasses import asdict, replace
 
+import numpy as np
 import pytest
 from support.stored_runs import RELEASES, unpack
 from transformers import HfArgumentParser
@@ -137,6 +138,12 @@ def test_stored_default_outlives_a_change_of_the_default(resume):
 def test_passing_the_shown_default_changes_nothing(name, resume):
     given = json.loads(json.dumps({name: shown_default(name)}))
     assert SyncerConfig(**given) == resume(DEFAULT, **given) == DEFAULT
+
+
+def test_numpy_scalars_count_as_plain_numbers():
+    config = SyncerConfig(sync_every=np.int64(7), lr_scale=np.float32(0.5))
+    assert config == SyncerConfig(sync_every=7, lr_scale=0.5)
+    assert json.loads(json.dumps(config_to_dict(config)))["sync_every"] == 7
 
 
 def test_old_run_keeps_its_early_merges_and_adapts_only_on_request(resume):

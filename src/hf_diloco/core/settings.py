@@ -17,6 +17,7 @@ import msgspec
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.factories import is_factory_name, with_named_factories
 from hf_diloco.core.revisions import NEWEST_REVISION
+from hf_diloco.core.scalars import plain
 from hf_diloco.errors import ConfigError, Setting
 
 # Block layout of each wire format in algorithm.codec: (values per block, bytes per block).
@@ -298,7 +299,7 @@ class SyncerConfig:
     _origin: InitVar = None  # type: ignore[type-arg]
 
     def __post_init__(self, origin: dict[str, _Choice] | None) -> None:
-        arguments = with_named_factories({name: getattr(self, name) for name in DEFAULTS})
+        arguments = with_named_factories({name: plain(getattr(self, name)) for name in DEFAULTS})
         choices = _resolve(without_auto(arguments)) if origin is None else _replace(origin, arguments)
         choices["damping"] = _choose_damping(choices)
         vars(self).update({name: choices[name].value for name in DEFAULTS}, _origin=choices)
@@ -444,7 +445,7 @@ def without_auto(given: Mapping[str, Any]) -> dict[str, Any]:
     explicit = {name: value for name, value in given.items() if not is_auto(name, value)}
     for name in ("merge", "damping"):
         if is_auto(name, given.get(name)) and not isinstance(given[name], _DefaultText):
-            explicit[name] = _plain(name, DEFAULTS[name])
+            explicit[name] = _without_marker(name, DEFAULTS[name])
     return explicit
 
 
@@ -461,8 +462,8 @@ def _replace(origin: dict[str, _Choice], arguments: Mapping[str, Any]) -> dict[s
     """Choose the settings of a copy that `dataclasses.replace` makes."""
     choices = dict(origin)
     for name, value in arguments.items():
-        # A caller's literal is never the object that `_plain` created, so passing "bf16" fixes the wire format, and
-        # passing an outer_boost of 1.0 turns off damping.
+        # A caller's literal is never the object that `_without_marker` created, so passing "bf16" fixes the wire
+        # format, and passing an outer_boost of 1.0 turns off damping.
         is_compared_by_identity = isinstance(value, str) or name == "outer_boost"
         is_copied = value is origin[name].value if is_compared_by_identity else _is_equal(value, origin[name].value)
         if not is_copied:
@@ -483,12 +484,12 @@ def _choose_damping(choices: Mapping[str, _Choice]) -> _Choice:
     has_other_step = any(choices[name].value != DEFAULTS[name] for name in ("merge", "on_arrival", *explicit))
     if has_other_step or (explicit and not is_given):
         # A new string, since `_replace` tells a copied value from the caller's "off" by its identity.
-        return _Choice(_plain("damping", _DefaultText("off")), _Source.DERIVED)
+        return _Choice(_without_marker("damping", _DefaultText("off")), _Source.DERIVED)
     return _Choice(AUTO, _Source.GIVEN if is_given else _Source.DEFAULT)
 
 
 def _read_argument(name: str, value: Any) -> _Choice:
-    return _Choice(_plain(name, value), _Source.DEFAULT if _is_unset(name, value) else _Source.GIVEN)
+    return _Choice(_without_marker(name, value), _Source.DEFAULT if _is_unset(name, value) else _Source.GIVEN)
 
 
 def _is_unset(name: str, value: Any) -> bool:
@@ -499,7 +500,7 @@ def _is_equal(value: Any, other: Any) -> bool:
     return type(value) is type(other) and bool(value == other)
 
 
-def _plain(name: str, value: Any) -> Any:
+def _without_marker(name: str, value: Any) -> Any:
     """Remove the marker from a default, since serializers reject it. Numbers that are stored as ``None`` keep it."""
     if isinstance(value, _DefaultText):
         return str.__str__(value)
@@ -603,7 +604,7 @@ def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
     preset = PRESETS.get(settings.get("preset", ""), {})
     choices = {REVISION: _Choice(revision, _Source.DERIVED)}
     for name in DEFAULTS:
-        default = _plain(name, DEFAULTS[name])
+        default = _without_marker(name, DEFAULTS[name])
         value, source = _read_argument(name, settings.get(name, default))
         if name in legacy:
             source = _Source.LEGACY

@@ -110,7 +110,7 @@ class Facts:
     loss_datasets: dict[int, str] = field(default_factory=dict)  # The recent losses were measured on these.
     rate_limit: float = NO_RATE_LIMIT
     script_results: ScriptResults = field(default_factory=ScriptResults)
-    rate_factor: float = 1.0  # of the latest merge; see algorithm/damping.py
+    rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damper.py
     damping: DampingTotals = field(default_factory=DampingTotals)
 
 

@@ -57,6 +57,7 @@ class Rule(ABC):
     clips_together: ClassVar[bool] = False  # Learners clip their gradients as for the combined batch (clipping.py).
     keeps_gradient_norm: ClassVar[bool] = False  # That clipping keeps a gradient's length when learners join or leave.
     damps: ClassVar[bool] = False  # Learners lower their rate by `rate_factor`.
+    first_rate_factor: ClassVar[float] = 1.0  # They begin to do so only when it falls below this.
 
     def __init__(self, fragment: Fragment, layout: FragmentLayout, config: SyncerConfig) -> None:
         self.fragment = fragment

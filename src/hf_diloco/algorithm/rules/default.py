@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
 UNBOOSTED_SIZE = 0.02  # Smaller updates are boosted, and larger ones may be damped.
 MIN_RATE_FACTOR = 0.5
+# Damping begins only when the factor would be this low, at a size of 0.057, and ends at a size of 0.022. A run whose
+# updates stay smaller, as in most fine-tuning, is limited by the length of its steps, and would lose from a lower rate.
+FIRST_RATE_FACTOR = 2**-0.75
 BOOST_EXPONENT = 0.22  # fitted to DPO of an adapter at a low rate, whose margin is very sensitive to it
 # The inner optimizer already averages over 10 to 20 steps, so merges that are closer together get less momentum.
 FULL_MOMENTUM_STEPS = 24
@@ -47,6 +50,7 @@ class DefaultRule(Rule):
     clips_together = True
     keeps_gradient_norm = True
     damps = True
+    first_rate_factor = FIRST_RATE_FACTOR
 
     # The direction of the updates turns quickly at first, so an undamped step has no momentum for this many intervals.
     # That matters on slow links, which allow no frequent early merges.
@@ -54,7 +58,7 @@ class DefaultRule(Rule):
 
     @classmethod
     def rate_factor(cls, size: float) -> float:
-        """Return c = √(0.02 / size), between 1/2 and 1. protocol/syncer/damper.py keeps it above 1 / √M."""
+        """Return c = √(0.02 / size), between 1/2 and 1. The protocol also keeps it above 1 / √M."""
         return max(math.sqrt(UNBOOSTED_SIZE / max(size, UNBOOSTED_SIZE)), MIN_RATE_FACTOR)
 
     @classmethod

@@ -1,6 +1,6 @@
 """Chooses the learners' rate factor from the size of their updates, and the blocks that the syncer has time to whiten.
 
-These are the tuned decisions of damping. damper.py applies them to the learners and the merges of a run.
+The merge rule gives the factor for a size. damper.py applies these decisions to the learners and the merges of a run.
 """
 
 from __future__ import annotations
@@ -16,9 +16,6 @@ from hf_diloco.core.settings import SyncerConfig
 # Each change of the factor costs a message to every learner, so it only takes the powers of this number.
 _LEVEL = 2**-0.25
 _HYSTERESIS = 0.75  # levels
-# Damping begins only at this level, which is a size of 0.057. A run whose updates stay smaller, as in most fine-tuning,
-# is limited by the length of its steps, and would only lose from a lower rate.
-_FIRST_LEVEL = 3
 _USABLE_SHARE = 0.5  # of the syncer's spare time
 COST_RATIO = 4  # A damped merge with small blocks takes about this many times as long as an undamped one.
 
@@ -68,8 +65,10 @@ class RateLevel:
         """Follow the size that a fragment's update would have after a whole interval at the script's own rate."""
         self._wanted_factors[index] = self._rule.rate_factor(size)
         factors = [factor or self._factor for factor in self._wanted_factors]
-        level = math.log(statistics.median(factors), _LEVEL)
-        if abs(level - self._level) > (_HYSTERESIS if self._level else _FIRST_LEVEL):
+        wanted = statistics.median(factors)
+        level = math.log(wanted, _LEVEL)
+        may_begin = self._level > 0 or wanted < self._rule.first_rate_factor
+        if may_begin and abs(level - self._level) > _HYSTERESIS:
             self._level = round(level)
 
 

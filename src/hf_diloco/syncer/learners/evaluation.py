@@ -84,8 +84,8 @@ class EvaluationSchedule:
         if message.loss is None or message.score is None:
             self._last_step = math.inf
             self._tape.warn(
-                f"--eval-every is set, but learner {learner_id} has nothing to evaluate on. Pass eval_dataset to "
-                "Trainer, or an `evaluate` function to DiLoCo.",
+                f"--eval-every is set, but learner {learner_id} has nothing to evaluate on, or its loss is not finite. "
+                "Pass eval_dataset to Trainer, or an `evaluate` function to DiLoCo.",
                 [learner_id],
             )
             return
