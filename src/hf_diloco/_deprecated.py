@@ -310,6 +310,7 @@ MOVED_NAMES = {
     "report.story.Story": "report.timeline.Timeline",
     "simulate.recording.Life": "simulate.recording.LearnerProcess",
     "simulate.taped_run.Counted": "simulate.taped_run.TokenCounter",
+    "storage.checkpoint.prune_checkpoints": "storage.retention.prune_checkpoints",
     "storage.run_directory.link_or_copy": "storage.files.link_or_copy",
     "storage.run_directory.link_tree": "storage.files.link_tree",
     "storage.saved_run.put_newer_aside": "storage.saved_run.archive_newer_checkpoints",

@@ -28,6 +28,7 @@ class Check(Enum):
     ENDING = "the ending does not harm the model"
     SAVED_LOSS = "the reported loss is that of the saved model"
     BUFFER_HANDED_OVER = "a new process starts from a trained buffer"
+    BEST_MODEL = "only a better model or a rollback releases a best model"
     MIRROR = "the mirror restores the model"
 
 

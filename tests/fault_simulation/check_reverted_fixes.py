@@ -86,6 +86,22 @@ REVERTS = {
         "saved steps:",
         Edit("learner/leader.py", "WorkRecord.parse(script.work_record)", "None"),
     ),
+    "a rollback to the best model deletes it": (
+        "best model:",
+        Edit("syncer/history/continuation.py", "remaining.append(weights)", "pass"),
+    ),
+    "a full disk deletes the best model": (
+        "best model:",
+        Edit(
+            "syncer/history/checkpointing.py",
+            "        self._spikes.make_room(self._best_models.wanted)\n",
+            "        from hf_diloco.storage.retention import keep_evaluated\n\n"
+            "        keep_evaluated(self._best_models.directory, wanted=())\n"
+            "        self._best_models.refresh()\n",
+        ),
+        # This call does not mean that the disk is full.
+        Edit("syncer/history/checkpointing.py", "self.make_room()  # The export", "# The export"),
+    ),
     "the report counts undone steps": (
         "report:",
         Edit("report/timeline.py", "self._ledger.remove_merged(removed, are_lost=are_lost)", "pass"),

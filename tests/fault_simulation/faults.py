@@ -239,7 +239,10 @@ def roll_back(world: World, run: Run) -> None:
     else:
         _stop(world, list(run.learners))
     if not run.has_had("reshard") and (steps := run.checkpoint_steps()):
-        run.options["rollback_to"] = world.rng.choice(steps)
+        best_steps = [best.kept.checkpoint_step for best in run.promises.owed if best.kept.checkpoint_step in steps]
+        returns_to_best = best_steps and world.scenario.ideal_loss is not None and world.rng.random() < 0.7
+        run.options["rollback_to"] = world.rng.choice(best_steps if returns_to_best else steps)
+        run.promises.roll_back(run.options["rollback_to"], run.job.lowest_costs)
         if world.scenario.data != "own" and world.rng.random() < 0.3:
             run.options["skip_data"] = True
         scheduler.note(f"  to step {run.options['rollback_to']}{', skipping data' * ('skip_data' in run.options)}")
@@ -295,6 +298,7 @@ def lose_run(world: World, run: Run) -> None:
     """Lose the disks of a run that has no mirror. All learners restart, and so does a node without a checkpoint."""
     _stop(world, list(run.learners))
     _erase_disks(run)
+    run.promises.lose_disks()
     run.first_mark = len(world.steps)
     newest = [path for script in run.learners.values() for path in script.checkpoints()[-1:]]
     world.only_copies = [(path / "marks").read_bytes() for path in newest]
@@ -349,6 +353,11 @@ def branch(world: World, run: Run) -> None:
     _restart(world, child)
 
 
+def await_best_model(world: World, run: Run) -> None:
+    """Delay the next fault until the run has a best model to lose."""
+    world.wait_until(lambda: run.promises.owed or run.syncer.is_done, 100)
+
+
 # The mirror
 
 
@@ -356,7 +365,9 @@ def restore(world: World, run: Run) -> None:
     """Lose the disks of a run whose status says that it is mirrored."""
     if world.wait_until(partial(mirror_checks.reports_success, world), 20):
         scheduler.note("  the disks are lost")
+        mirrored_at = mirror_checks.mirrored_at(run.status())
         _erase_disks(run)
+        run.promises.lose_disks(mirrored_at)
         if world.released_at:  # they would exit, although the restored run may need them
             _stop(world, list(run.learners))
         _restart(world, run)
@@ -416,5 +427,8 @@ def draw_faults(world: World) -> list[Fault]:
         faults = world.rng.choices(kinds, k=world.rng.choice([1, 2, 2, 3, 3, 4, 4, 5, 6]))
     if "wire_format" not in world.scenario.settings and world.rng.random() < 0.4:
         faults.insert(0, slow_link)
+    if world.scenario.ideal_loss is not None and not world.scenario.is_calm:
+        threats = [fill_disk, roll_back, restore if world.scenario.has_mirror else kill_everything]
+        faults[3:] = [await_best_model, *world.rng.sample(threats, 2)]
     has_outage = world.scenario.num_steps == LONG_RUN_STEPS and not world.scenario.is_calm
     return [long_outage, *faults] if has_outage else faults

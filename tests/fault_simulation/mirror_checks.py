@@ -15,6 +15,7 @@ from fault_simulation.store import Bucket, buckets
 from fault_simulation.world import World
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import restore_if_empty
 
 
@@ -23,7 +24,12 @@ def reports_success(world: World) -> bool:
     status = world.main.status()
     if status.mirror_step is None or status.mirror_error is not None:
         return False
-    return status.time - status.mirror_age_seconds - EPOCH_SECONDS > world.expired_at + 0.1  # the age is rounded
+    return mirrored_at(status) > world.expired_at
+
+
+def mirrored_at(status: Status) -> float:
+    """Return a time just before the last successful upload began."""
+    return status.time - status.mirror_age_seconds - EPOCH_SECONDS - 0.1  # the age is rounded
 
 
 def check_mirror(world: World) -> None:
@@ -54,6 +60,8 @@ def check_mirror(world: World) -> None:
     except DiLoCoError as error:
         scheduler.fail(f"mirror restore: {error}")
         return
+    run.promises.lose_disks(mirrored_at(run.status()))
+    run.promises.check_files(directory)
     restored = read_model(ROOT / "exported")
     expect(all(torch.equal(restored[name], final[name]) for name in final), "mirror restore: the model differs")
     expect(torch.equal(read_buffer(ROOT / "exported"), final_buffer), "mirror restore: the buffer differs")

@@ -1,4 +1,4 @@
-"""Checks the loss of the model that a run has saved, at its end or after a stop."""
+"""Checks the loss of the model that a run has saved, at its end or after a stop, and its best models."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 import statistics
 
 from fault_simulation.applicability import Check, applies
+from fault_simulation.best_models import named_in
 from fault_simulation.checks import expect, read_model, surviving_merges
 from fault_simulation.problem import INITIAL_LOSS, loss_of, merged_values
 from fault_simulation.scheduler import scheduler
@@ -41,6 +42,14 @@ def check_result(run: Run, began_at: float) -> None:
     reported = run.status().saved_model_loss
     if applies(Check.SAVED_LOSS, reported is not None):
         expect(math.isclose(reported, saved), f"result: a loss of {reported} is reported for a model with {saved}")
+
+
+def check_best_models(run: Run) -> None:
+    """Check the checkpoints that the last status names, and that only a start of the syncer has begun a stage."""
+    run.promises.check_files(run.directory)
+    stages = {best.stage for best in named_in(run.status())} - {""}
+    max_stages = run.num_syncer_starts if run.world.scenario.samples_eval_set else 1
+    expect(len(stages) <= max_stages, f"best model: {len(stages)} stages instead of at most {max_stages}")
 
 
 def _merges(run: Run) -> list[events.Round]:

@@ -37,9 +37,12 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
 from hf_diloco.integrations.shared.position import checkpoint_position, recipe_position, resumed
 from hf_diloco.integrations.shared.rescue import saving_on_failure
+from hf_diloco.integrations.shared.scores import current_score, current_weights
 from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
+from hf_diloco.integrations.trainer.stage import EvaluationStage
 from hf_diloco.learner import joining
 from hf_diloco.learner.description import JoiningScript
+from hf_diloco.protocol.messages import Score, ScriptEvaluated
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.schedule import BatchCounter, StepSpec
 from hf_diloco.protocol.syncer.members import IDLE_SECONDS
@@ -83,6 +86,8 @@ class Job:
     num_steps: int
     num_epochs: int | None
     clocks: list[Clock] = field(default_factory=list)
+    # These are the lowest of all evaluations, by the kinds in `best_models`.
+    lowest_costs: dict[str, float] = field(default_factory=lambda: {"metric": math.inf, "loss": math.inf})
 
 
 class Marks(torch.nn.Module):
@@ -165,6 +170,7 @@ class Script:
         )
         self.job.clocks.append(member.learner.clock)
         member.join()
+        self._report(member)
         member.shutdown.evaluate = partial(self._evaluate, member, model)
         self._on_joined(member, model, saved.get("marks", []))
         args = SimpleNamespace(output_dir=self.output_dir, should_save=True)
@@ -233,6 +239,8 @@ class Script:
                 member.step(loss=1.0)
                 member.evaluate(member.shutdown.evaluate)
                 if state.global_step % self.scenario.save_steps == 0:
+                    if self.scenario.evaluates_locally and not member.has_ended:
+                        self._report(member, self._score(member, model, is_swapped=False))
                     self._save(member, model, state)
 
     def _step(self, member: membership.Membership, model: Marks, examples: list[int], epoch: int) -> None:
@@ -272,7 +280,28 @@ class Script:
             scheduler.sleep(self.step_seconds / 2)
             member.heartbeat.beat()
         loss = loss_of(model.arrays)
+        self.job.lowest_costs["loss"] = min(self.job.lowest_costs["loss"], loss)
+        self._report(member, self._score(member, model, is_swapped=True))
         return loss, loss
+
+    @property
+    def _stage(self) -> EvaluationStage:
+        data = f"sample {current_process().pid}" if self.scenario.samples_eval_set else "held out"
+        return EvaluationStage("distance", greater_is_better=False, eval_data=data, run_length="")
+
+    def _score(self, member: membership.Membership, model: Marks, *, is_swapped: bool) -> Score | None:
+        score = current_score(member, loss_of(model.arrays), is_swapped=is_swapped)
+        if self.scenario.ideal_loss is None or score.loss is None:
+            return None
+        value = abs(score.loss - self.scenario.ideal_loss)
+        self.job.lowest_costs["metric"] = min(self.job.lowest_costs["metric"], value)
+        weights = current_weights(member, is_swapped=is_swapped)
+        return score._replace(metric="distance", value=value, stage=self._stage.name, weights=weights)
+
+    def _report(self, member: membership.Membership, score: Score | None = None) -> None:
+        """Offer a candidate for the best model, as a Trainer with a `metric_for_best_model` does."""
+        if self.scenario.ideal_loss is not None:
+            member.learner.reports.report(self._stage.described_in(ScriptEvaluated(best=score, stage=self._stage.name)))
 
     def _load(self) -> tuple[Marks, TrainerState]:
         model = Marks(self.scenario.settings["num_fragments"])

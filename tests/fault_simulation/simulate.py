@@ -20,7 +20,7 @@ from fault_simulation.cause_checks import check_causes
 from fault_simulation.checks import check_run
 from fault_simulation.faults import draw_faults
 from fault_simulation.mirror_checks import check_mirror
-from fault_simulation.result_checks import check_result, ending_began_at
+from fault_simulation.result_checks import check_best_models, check_result, ending_began_at
 from fault_simulation.scenario import Scenario, draw_scenario
 from fault_simulation.schedule_checks import check_schedule
 from fault_simulation.scheduler import current_process, scheduler
@@ -63,6 +63,7 @@ def simulate(seed: int | str, directory: Path) -> Outcome:
     seams.stand_for(scenario.stands_for)
     seams.replace("storage.tape_parts:PART_BYTES", scenario.tape_part_bytes)
     world = World(scenario, random.Random(f"{seed} faults"))
+    seams.replace("syncer.service:write_status", world.write_status)
     operator = scheduler.new_process("operator")
     Thread(partial(_operate, world, seed), process=operator).start()
     with contextlib.redirect_stdout(io.StringIO()):
@@ -84,6 +85,7 @@ def _operate_with_faults(world: World) -> None:
     if _wait_for_end(world):
         for run in world.runs:
             check_run(world, run)
+            check_best_models(run)
             if run.directory.model.exists():
                 check_result(run, ending_began_at(run))
                 check_auxiliary(world, run)

@@ -8,10 +8,12 @@ import random
 import re
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
+from fault_simulation.best_models import Promises
 from fault_simulation.disk import ROOT, disk
 from fault_simulation.network import network
 from fault_simulation.problem import exact_values, merged_values
@@ -26,7 +28,7 @@ from hf_diloco.protocol.shards import STOPPED_WAITING
 from hf_diloco.storage.events import Event
 from hf_diloco.storage.rollback import all_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.status_file import Status
+from hf_diloco.storage.status_file import Status, as_status, write_status
 
 _FIRST_REPLACEMENT_ID = 100  # The first machine of each site has the site's number as its id.
 
@@ -76,6 +78,13 @@ class World:
             case ms.Hello() if learner in self._out_of_epochs:
                 self.returned_when_done.add(learner.name)
 
+    def write_status(self, path: Path, status: dict[str, Any]) -> None:
+        """Stand in for the function with which a syncer writes its status."""
+        write_status(path, status)
+        if "eval_every" in self.scenario.settings:
+            run = next(run for run in self.runs if run.directory.status == path)
+            run.promises.review(as_status(status), run.directory)
+
     def wait_until(self, condition: Callable[[], object], num_steps: float) -> bool:
         """Wait for at most the time of ``num_steps`` steps, and return whether the condition holds."""
         deadline = scheduler.now + num_steps * self.scenario.step_seconds
@@ -100,6 +109,8 @@ class Run:
         self.safe_marks: set[int] = set()  # steps that a stop or a restart must not lose
         self.outage_marks: set[int] = set()  # likewise, as long as their learner keeps its disk
         self.parent_tape: list[Event] = []  # of the run that this one was branched from
+        self.promises = Promises()
+        self.num_syncer_starts = 0  # including those of a run that this one continues
         self.syncer_started_at = 0.0
         self._extended_at = 0.0  # when a syncer last started with --extend
         self._port = 1000 * len(world.runs)
@@ -160,6 +171,7 @@ class Run:
         run = Run(self.world, name, options | {"min_quorum": 1}, 2 if needs_second_reader else 1)
         vars(run.job).update(vars(self.job), address=run.job.address, clocks=list(self.job.clocks))
         run.first_mark, run.faults = self.first_mark, list(self.faults)
+        run.num_syncer_starts = self.num_syncer_starts
         return run
 
     def start(self) -> None:
@@ -196,6 +208,7 @@ class Run:
             self._extended_at = scheduler.now
             next(iter(self.learners)).start()
         self.syncer_started_at = scheduler.now
+        self.num_syncer_starts += 1
         unset = DEFAULTS.items() & self.world.scenario.settings.items()
         options = {name: value for name, value in self.options.items() if (name, value) not in unset}
         exit_code = hf_diloco("syncer", listen=self.job.address, run_dir=self.path, no_tls=True, **options)

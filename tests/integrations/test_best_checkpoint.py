@@ -27,7 +27,7 @@ from hf_diloco.protocol.messages import BestModel
 from hf_diloco.report.charts import overview
 from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.saved_run import latest_run, read_history
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.history.continuation import branched, extended, rolled_back
 from hf_diloco.syncer.history.restore import restore_if_empty
@@ -337,3 +337,14 @@ def test_stage_with_another_evaluation_set_selects_a_new_model(run):
         ("Best model of another stage or evaluation set", "0.9"),
     ]
     assert len(exported_by(text)) == 2
+
+
+def test_status_names_the_saved_checkpoint_if_the_best_evaluation_has_none(run):
+    run = run()
+    trainer = selecting(run, [0.5, 0.6, 0.9], save_steps=4, max_steps=8)
+    run.train(trainer)
+    results = run.directory.load_status().script_results
+    assert [(one.value, one.checkpoint) for one in results.best] == [(0.6, trainer.state.best_model_checkpoint)]
+    assert [one.value for one in results.best_unsaved] == [0.9]
+    assert re.search("Best model: .*accuracy 0.9", summary(run))
+    assert read_history(run.directory.tape).script_results == results

@@ -1,17 +1,38 @@
 """Tests which checkpoints the syncer keeps for evaluated models."""
 
+import os
+import re
 import shutil
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import torch
 from made_up_run import MadeUpRun
 
-from hf_diloco.protocol.ancestry import Fork
+from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
+from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.monitoring.result import kept_model_lines
+from hf_diloco.monitoring.status import show_status
+from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.messages import WeightsId
+from hf_diloco.storage import events, retention
 from hf_diloco.storage.checkpoint import checkpoints_by_step
+from hf_diloco.storage.mirror.ownership import claim_mirror
+from hf_diloco.storage.mirror.store import open_mirror
+from hf_diloco.storage.mirror.upload import Uploader
+from hf_diloco.storage.rollback import keep_as_hourly
+from hf_diloco.storage.run_totals import Evaluation
+from hf_diloco.storage.saved_run import run_at_step
 from hf_diloco.storage.script_results import ScriptResults, ScriptScore
-from hf_diloco.storage.status_file import KeptModel
+from hf_diloco.storage.spike_checkpoint import give_way_on_full_disk
+from hf_diloco.storage.status_file import KeptModel, Status, write_status
 from hf_diloco.syncer.history.best_models import BestModels
+from hf_diloco.syncer.history.checkpointing import Checkpointer
+from hf_diloco.syncer.history.resumption import Resumption
+from hf_diloco.syncer.history.spike_watch import SpikeWatch
+from hf_diloco.syncer.status.scores import best_model_lines
 
 pytestmark = pytest.mark.fast
 
@@ -20,14 +41,19 @@ class EvaluatedRun(MadeUpRun):
     def __init__(self, path):
         super().__init__(path, keep_checkpoints=1)
         self.models = BestModels(self.directory)
+        self.stored_facts = {}
+
+    def facts(self, step=None):
+        return replace(super().facts(step), **self.stored_facts)
 
     def advance(self):
         """Merge each fragment, and return the weights."""
         self.merge(3)
         return WeightsId.of_fragments([version.outer_step for version in self.state.versions], self.state.digests)
 
-    def select(self, weights):
-        self.models.keep_selected(ScriptResults(best=(ScriptScore(weights=weights),)))
+    def select(self, weights, **fields):
+        results = self.stored_facts["script_results"] = ScriptResults(best=(ScriptScore(weights=weights, **fields),))
+        self.models.keep_selected(results)
 
     def kept_after_save(self):
         self.saver.evaluated = self.models.wanted
@@ -38,7 +64,7 @@ class EvaluatedRun(MadeUpRun):
 
 @pytest.fixture
 def run(tmp_path):
-    run = EvaluatedRun(tmp_path)
+    run = EvaluatedRun(tmp_path / "run")
     yield run
     run.tape.close()
 
@@ -68,20 +94,132 @@ def test_local_model_gets_its_checkpoint_once_the_merges_have_caught_up(run):
 @pytest.mark.parametrize(("step", "incarnation", "num_steps"), [(8, 1, 10), (8, 2, 0), (2, 1, 6)])
 def test_weights_that_a_restore_has_lost_are_not_near_those_of_the_same_step(run, step, incarnation, num_steps):
     assert [run.advance().step for _ in range(3)] == [2, 5, 8]
+    run.stored_facts = {"ancestry": Ancestry("run", (Fork("restore", "run", outer_step=3, incarnation=2),))}
     run.save()
-    models = BestModels(run.directory, (Fork("restore", "run", outer_step=3, incarnation=2),))
-    kept = models.find(WeightsId(step, "other", incarnation))
+    kept = run.models.find(WeightsId(step, "other", incarnation))
     assert kept == KeptModel(checkpoint_step=9, is_exact=False, steps_ahead=num_steps)
 
 
-def test_best_model_gives_way_only_if_the_run_needs_its_space(run, monkeypatch, caplog):
+def test_retry_after_a_rollback_does_not_replace_the_checkpoint_of_a_local_model(run):
+    run.advance()
+    run.select(WeightsId(6, incarnation=1))
+    assert run.kept_after_save() == [3]
+    run.stored_facts = {"ancestry": Ancestry("run", (Fork("rollback", "run", outer_step=3, incarnation=2),))}
+    run.merge(1)
+    assert run.kept_after_save() == [3]
+
+
+def test_full_disk_deletes_no_best_model(run, monkeypatch):
     run.select(best := run.advance())
     run.kept_after_save()
     run.advance()
     run.kept_after_save()
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100))
-    run.models.make_room(needed_bytes=100)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    spikes = SpikeWatch(run.run_spec.config, run.tape, run.directory)
+    Checkpointer(run.saver, Mock(), run.state, run.tape, run.facts, spikes=spikes, best_models=run.models).make_room()
+    assert run_at_step(run.directory, 3).checkpoint.path.parent == run.directory.evaluated
+    # The checkpoint from before a spike gives way, unless it is the only copy of a best model.
+    run.directory.evaluated.rename(run.directory.before_spike)
+    assert give_way_on_full_disk(run.directory, [best]) is None
+    assert "step 3" in give_way_on_full_disk(run.directory, [])
+
+
+def test_best_model_that_cannot_be_linked_is_neither_pruned_nor_left_out_of_the_mirror(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "link_tree", Mock(side_effect=OSError("No space left on device")))
+    run.select(best := run.advance())
+    for _ in range(3):
+        assert run.kept_after_save() == []
+        run.advance()
+    assert run.on_disk() == ["step-00000003", "step-00000009"]
+    store = open_mirror(run.directory, str(tmp_path / "mirror"))
+    claim_mirror(store, run.directory)
+    uploader = Uploader(store, run.directory)
+    uploader.upload(run.directory.checkpoints / "step-00000009", 9, run.tape.size_bytes)
+    assert "evaluated/step-00000003/checkpoint.json" in uploader.newest.files
     assert run.models.find(best).is_exact
-    run.models.make_room(needed_bytes=101)
-    assert run.models.find(best) == KeptModel(checkpoint_step=6, is_exact=False, steps_ahead=3)
-    assert "step-00000003 was deleted" in caplog.text
+
+
+def test_later_merges_of_the_same_step_do_not_replace_a_best_model(run):
+    best = run.advance()
+    run.save()
+    weights = run_at_step(run.directory, 3).tensors()["w"].clone()
+    run.select(best)
+    run.saver.evaluated = run.models.wanted
+    run.advance()
+    run.save(step=3)
+    assert run.models.find(best) == KeptModel(checkpoint_step=3, is_exact=True, steps_ahead=0)
+    assert torch.equal(run_at_step(run.directory, 3).tensors()["w"], weights)
+
+
+def test_each_stage_keeps_its_lowest_loss(run):
+    evaluations = []
+    for stage, loss in [("easy", 1.0), ("easy", 2.0), ("hard", 4.0), ("hard", 3.0), ("hard", 5.0)]:
+        evaluations.append(Evaluation(run.step + 3, loss, loss, stage=stage, weights=run.advance()))
+        run.models.keep_lowest(evaluations)
+        kept = run.kept_after_save()
+    assert kept == [3, 12]
+    run.models.describe(status := Status())
+    lines = kept_model_lines(status, run.directory.path)
+    assert lines[::2] == ["Lowest loss: 3.0000 at step 12", "Lowest loss of another stage: 1.0000 at step 3"]
+    assert [line.rpartition("--checkpoint ")[2] for line in lines[1::2]] == ["12", "3"]
+
+
+@pytest.mark.parametrize(("target", "is_kept"), [(6, True), (3, False)])
+def test_rollback_keeps_a_best_model_whose_score_arrived_after_the_target(run, target, is_kept):
+    run.advance()
+    run.save()
+    keep_as_hourly(run.directory, run.directory.checkpoints / "step-00000003")
+    run.models.begin_evaluation(0, best := run.advance())
+    run.kept_after_save()
+    run.select(best, global_step=8, checkpoint="/out/checkpoint-8")
+    run.stored_facts["evaluations"] = [Evaluation(8, 1.0, 1.0, weights=best)]
+    run.advance()
+    run.kept_after_save()
+    resumption = Resumption(run.run_spec.config, run.directory, target)
+    facts = resumption.begin(run.tape).facts
+    assert [one.weights for one in (*facts.script_results.best, *facts.evaluations)] == [best, best] * is_kept
+    assert not any(one.checkpoint for one in facts.script_results.best), "its learner sets it aside"
+    (found,) = run.directory.path.glob("**/evaluated/step-00000006*")
+    assert found.is_relative_to(run.directory.gone_back) != is_kept
+
+
+def test_resume_from_an_older_checkpoint_keeps_a_later_best_model(run):
+    run.advance()
+    run.save()
+    keep_as_hourly(run.directory, run.directory.checkpoints / "step-00000003")
+    run.select(best := run.advance())
+    run.tape.record(events.BestCheckpoint(host="", output_dir="", score=ScriptScore(value=1.0, weights=best)))
+    run.kept_after_save()
+    (run.directory.checkpoints / "step-00000006" / "checkpoint.json").unlink()
+    with pytest.warns(DiLoCoWarning, match="Falling back"):
+        resumption = Resumption(run.run_spec.config, run.directory)
+    assert resumption.begin(run.tape).facts.outer_step == 3
+    assert list(checkpoints_by_step(run.directory.evaluated)) == [6]
+
+
+@pytest.mark.parametrize(
+    ("facts", "differs"),
+    [
+        ({"changed_at": {"norm.running_mean": 0}}, True),
+        ({"changed_at": {"norm.running_mean": 3}, "final": True}, False),
+        ({"changed_at": {OPTIMIZER_SUMMARY: 3}}, False),
+    ],
+)
+def test_advice_admits_that_the_learner_has_evaluated_with_other_buffers(run, facts, differs):
+    run.select(run.advance(), checkpoint="/out/best")
+    run.stored_facts |= facts
+    run.kept_after_save()
+    run.models.describe(status := Status(script_results=run.stored_facts["script_results"]))
+    text = " ".join(best_model_lines(status, run.directory.path))
+    assert "the evaluated weights" in text
+    assert ("batch norm statistics" in text) == ("/out/best" in text) == differs
+
+
+def test_status_of_a_crashed_run_gives_the_command_that_exports_its_best_model(run, monkeypatch, capsys):
+    run.select(run.advance())
+    run.kept_after_save()
+    run.models.describe(status := Status(state="training", script_results=run.stored_facts["script_results"]))
+    write_status(run.directory.status, status.to_dict())
+    monkeypatch.setattr(os, "kill", Mock(side_effect=ProcessLookupError))
+    show_status(str(run.directory.path))
+    assert re.search("hf-diloco export .* --checkpoint 3\n.*To resume", capsys.readouterr().err)

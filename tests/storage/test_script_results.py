@@ -23,10 +23,23 @@ def results_of(*scores):
     return results
 
 
-def test_size_grows_with_neither_machines_nor_stages():
+def test_size_does_not_grow_with_the_machines():
     results = results_of(*(score_of(abs(index - 100.1), host=f"host-{index}") for index in range(1000)))
     assert (len(results.recent), [one.host for one in results.best]) == (30, ["host-100"])
-    assert len(results_of(*(score_of(1.0, str(index)) for index in range(100))).best) == 8
+
+
+def test_no_number_of_stages_releases_a_best_model():
+    assert len(results_of(*(score_of(1.0, str(index)) for index in range(100))).selected) == 100
+
+
+def test_best_names_a_saved_checkpoint_while_a_better_evaluation_has_none():
+    scores = [score_of(3.0, checkpoint=""), score_of(2.0), score_of(1.0, checkpoint="", global_step=30), score_of(1.5)]
+    results = results_of(*scores)
+    assert [one.checkpoint for one in results.best] == ["/out/1.5"]
+    assert results.selected == results.best_unsaved == (scores[2],)
+    assert results.until(20, kept=()).selected == results.best
+    improved = results.with_best(score_of(0.5))
+    assert (improved.best, improved.best_unsaved) == ((score_of(0.5),), ())
 
 
 def test_repeated_report_changes_nothing():

@@ -118,3 +118,15 @@ def test_times_are_summed_over_the_processes_of_a_learner():
         ledger.account(3).report(report)
     expected = "Learner 3 spent 0:00:15 starting, 0:01:00 training and 0:00:30 finishing"
     assert time_lines(ledger.status({}, 0.0)) == [expected]
+
+
+def test_new_process_knows_of_its_peers_before_it_has_seen_a_merge(tmp_path):
+    world = World(tmp_path, num_fragments=1, expected_learners=1)
+    first, second = world.learner(0, steps=100), world.learner(1, steps=100)
+    assert first.join()
+    assert not first.has_peers
+    assert second.join()
+    assert second.has_peers, "otherwise its script evaluates its local model, and reports that as the global one"
+    for learner in (first, second):
+        learner.leave("stopped")
+    world.join()

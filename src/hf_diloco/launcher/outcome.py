@@ -116,7 +116,8 @@ def caveats(
 
 def cleanup_advice(result: RunResult, status: Status, directory: RunDirectory) -> list[str]:
     """Say what can be deleted from a finished run, unless a remedy in its summary needs the checkpoints."""
-    keeps_best = status.better_model or any(one.model != "final" for one in status.script_results.best)
+    has_lower_loss = status.better_model or status.lowest_losses[1:]
+    keeps_best = has_lower_loss or any(one.model != "final" for one in status.script_results.selected)
     needs_checkpoints = status.lasting_spike or keeps_best or left_out_lines(status) or find_shortfall(status)
     return cleanup_lines(directory) if result.ok and directory.model.is_dir() and not needs_checkpoints else []
 

@@ -319,8 +319,8 @@ class Leader(Rank):
 
     @property
     def has_peers(self) -> bool:
-        """Whether the run expects more than one learner or has already merged an update from another learner."""
-        expects_peers = self._welcome is not None and self._welcome.expected_learners > 1
+        """Whether the run has or expects more than one learner, or has merged an update from another learner."""
+        expects_peers = self._welcome is not None and (self._welcome.expected_learners > 1 or self._welcome.has_peers)
         return expects_peers or self._state.counters.has_peers
 
     @property

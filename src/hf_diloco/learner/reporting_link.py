@@ -39,14 +39,15 @@ class ReportingLink:
         self.best_model: ms.BestModel | None = None
         self._link = link
         self._report: ms.ScriptEvaluated | None = None
+        self._first_syncer = 0
         self._has_final_model = False  # The syncer has released the learner on the current connection.
         self._stays_open = False
         self._drain_seconds = 0.0
 
     def report(self, report: ms.ScriptEvaluated) -> None:
         """Send a report without waiting. During an outage, only the latest one is kept."""
-        self._report = report
-        self._link.send(report)
+        self._report = replace(report, first_syncer=self._first_syncer)
+        self._link.send(self._report)
         if report.latest is not None and report.latest.model == "final":
             self.expects_last_evaluation = False
             if not self.expects_amendment:
@@ -104,8 +105,10 @@ class ReportingLink:
     def receive(self, timeout_seconds: float) -> LinkEvent | None:
         event = self._link.receive(timeout_seconds)
         match event:
-            case Received(message=ms.Welcome()) if self._report is not None:
-                self._link.send(self._report)
+            case Received(message=ms.Welcome() as welcome):
+                self._first_syncer = self._first_syncer or welcome.incarnation
+                if self._report is not None:
+                    self._link.send(self._report)
             case Received(message=ms.BestModel() as best_model):
                 self.best_model = best_model
             case Received(message=ms.Released()):

@@ -264,7 +264,7 @@ def evaluation_line(status: Status) -> str:
 
 
 def _best_value(status: Status) -> str:
-    best = status.script_results.best
+    best = status.script_results.selected
     return f"; best {word(best[0].metric, 40)} {loss(best[0].value)}" if best else ""
 
 

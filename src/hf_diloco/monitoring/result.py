@@ -6,7 +6,7 @@ import datetime
 from pathlib import Path
 
 from hf_diloco.monitoring.formatting import count, loss, shorter
-from hf_diloco.storage.status_file import KeptModel, Status
+from hf_diloco.storage.status_file import BetterModel, KeptModel, Status
 from hf_diloco.syncer.status.scores import best_model_lines, export_advice
 
 _MAX_LEARNERS = 8
@@ -42,9 +42,27 @@ def better_model_lines(status: Status, run_dir: Path) -> list[str]:
 def selection_lines(status: Status, model_dir: Path | None) -> list[str]:
     """Name the model that the script has selected, and tell it apart from the one that the syncer has saved."""
     lines = best_model_lines(status, shorter(model_dir.parent.resolve()) if model_dir else None)
-    if lines and model_dir and status.script_results.best[0].model != "final":
+    if lines and model_dir and status.script_results.selected[0].model != "final":
         lines.append(f"{shorter(model_dir)} holds the last model, not the one that the script selected.")
+    if model_dir and not lines:
+        for lowest in status.lowest_losses[1:]:
+            lines += _lowest_loss_lines("Lowest loss of another stage", lowest, shorter(model_dir.parent.resolve()))
     return lines
+
+
+def kept_model_lines(status: Status, run_dir: Path) -> list[str]:
+    """Name the best models of a run whose syncer has died or was stopped, with the commands that export them."""
+    run_dir = shorter(run_dir.resolve())
+    if lines := best_model_lines(status, run_dir):
+        return lines
+    for lowest in status.lowest_losses:
+        lines += _lowest_loss_lines("Lowest loss of another stage" if lines else "Lowest loss", lowest, run_dir)
+    return lines
+
+
+def _lowest_loss_lines(label: str, lowest: BetterModel, run_dir: Path) -> list[str]:
+    line = f"{label}: {loss(lowest.loss)} at step {count(lowest.outer_step)}"
+    return [line, export_advice(lowest.kept, run_dir)] if lowest.kept else [line]
 
 
 def restarts_line(status: Status) -> str:

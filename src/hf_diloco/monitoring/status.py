@@ -14,6 +14,7 @@ from typing import Any
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.monitoring.periodic import PeriodicStatus
+from hf_diloco.monitoring.result import kept_model_lines
 from hf_diloco.storage import resume_command, status_file
 from hf_diloco.storage.resume_command import remember_resume_command as remember_resume_command
 from hf_diloco.storage.run_format import check_format
@@ -65,7 +66,8 @@ def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None
                 display.update(status)
             is_silent = run_dir.exists() and (status.state == "stopped" or status.written_at is not None)
             if is_silent and not was_silent:
-                print(_resume_hint(run_dir, status), file=sys.stderr, flush=True)
+                lines = [*kept_model_lines(status, run_dir), _resume_hint(run_dir, status)]
+                print("\n".join(lines), file=sys.stderr, flush=True)
             was_silent = is_silent
 
 

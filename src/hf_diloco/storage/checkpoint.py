@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
-import math
 import os
 import re
 import shutil
@@ -22,7 +20,7 @@ import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import torch
@@ -30,11 +28,10 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.storage.files import flush, link_or_copy, undo_interrupted_replacements
-
-logger = logging.getLogger(__name__)
 
 _INDEX = "checkpoint.json"
 _FORMAT = 1
@@ -229,36 +226,6 @@ def checkpoints_by_step(directory: Path) -> dict[int, Path]:
     return dict(sorted((int(name[1]), path) for name, path in found if name))
 
 
-def prune_checkpoints(directory: Path, keep: int) -> None:
-    """Delete all but the newest ``keep`` checkpoints, and log a warning if one cannot be deleted."""
-    for path in checkpoint_paths(directory)[:-keep]:
-        delete_checkpoint(path)
-
-
-def delete_checkpoint(path: Path) -> None:
-    """Delete a checkpoint so that a crash leaves no part of it visible, and log a warning if that fails."""
-    hidden = path.with_name(f".{path.name}.deleted.{os.getpid()}")
-    try:
-        path.rename(hidden)
-        shutil.rmtree(hidden)
-    except OSError as error:
-        logger.warning("The old checkpoint %s cannot be deleted: %s", path, error)
-
-
-def delete_if_disk_is_full(path: Path, needed_bytes: float = math.inf) -> bool:
-    """Delete a checkpoint if the disk has room for neither ``needed_bytes`` nor another one. Return whether it did."""
-    try:
-        files = [file.stat() for file in path.rglob("*.safetensors")]
-        free_bytes = shutil.disk_usage(path).free
-    except OSError:
-        return False
-    # Deleting a file frees nothing while another checkpoint links to it.
-    is_full = free_bytes < min(needed_bytes, sum(file.st_size for file in files if file.st_nlink == 1))
-    if is_full:
-        delete_checkpoint(path)
-    return is_full
-
-
 def check_plain_name(name: str) -> None:
     """Raise ``DiLoCoError`` if a file name from a learner could escape its directory."""
     if not _PLAIN_NAME.fullmatch(name):
@@ -313,3 +280,7 @@ def _checksum(path: Path) -> dict[str, Any]:
         while piece := file.read(1 << 20):
             digest.update(piece)
         return {"sha256": digest.hexdigest(), "size_bytes": file.tell()}
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_attributes(__name__)

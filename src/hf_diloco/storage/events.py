@@ -23,7 +23,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
-from hf_diloco.storage.script_results import ScriptScore
+from hf_diloco.storage.script_results import CurrentStage, ScriptScore
 
 TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
 Line = Mapping[str, Any]  # an event as plain JSON values
@@ -266,6 +266,13 @@ class BestCheckpoint(Event, kw_only=True, tag="best_checkpoint"):
     host: str
     output_dir: str
     score: ScriptScore | None
+
+
+class Stage(Event, kw_only=True, tag="stage"):
+    """Records the stage in which the scores of a metric are compared, once for each syncer process."""
+
+    metric: str
+    stage: CurrentStage
 
 
 class Late(Event, kw_only=True, tag="late"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from safetensors import SafetensorError
@@ -78,3 +78,11 @@ def stored_fragments(checkpoint: Path | None, wanted: Mapping[int, FragmentInfo]
         return {}
     paths = {index: fragment_path(checkpoint, index) for index in wanted}
     return {index: path for index, path in paths.items() if stored[index].has_value_of(wanted[index]) and path.exists()}
+
+
+def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
+    """Return whether every fragment has a file in the checkpoint and a digest in ``meta``."""
+    return all(
+        described.get("digest") is not None and fragment_path(path, index).exists()
+        for index, described in enumerate(meta["fragments"])
+    )

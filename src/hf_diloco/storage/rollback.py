@@ -5,16 +5,18 @@ from __future__ import annotations
 import math
 import shlex
 import shutil
-from collections.abc import Mapping
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints, read_meta, step_name
+from hf_diloco.protocol.messages import WeightsId
+from hf_diloco.storage.checkpoint import checkpoint_paths, checkpoints_by_step, read_meta, step_name
 from hf_diloco.storage.files import flush, link_tree, write_whole
-from hf_diloco.storage.fragment_files import fragment_path
+from hf_diloco.storage.fragment_files import is_complete
+from hf_diloco.storage.retention import delete_checkpoint, prune_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 
 NUM_HOURLY = 2  # so that the older one has the full age when the newer one has just been written
@@ -55,19 +57,11 @@ def _written_at(kind: Path) -> float | None:
     return max((path.stat().st_mtime for path in kind.glob("step-*/checkpoint.json")), default=None)
 
 
-def keep_as_hourly(directory: RunDirectory, checkpoint: Path) -> None:
+def keep_as_hourly(directory: RunDirectory, checkpoint: Path, wanted: Collection[WeightsId] = ()) -> None:
     """Keep a checkpoint until two later ones have been kept."""
     if not (target := directory.hourly / checkpoint.name).exists():
         link_tree(checkpoint, target)
-        prune_checkpoints(directory.hourly, NUM_HOURLY)
-
-
-def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
-    """Return whether every fragment has a file in the checkpoint and a digest in ``meta``."""
-    return all(
-        described.get("digest") is not None and fragment_path(path, index).exists()
-        for index, described in enumerate(meta["fragments"])
-    )
+        prune_checkpoints(directory.hourly, NUM_HOURLY, wanted)
 
 
 def has_all_fragments(path: Path) -> bool:
@@ -78,7 +72,7 @@ def has_all_fragments(path: Path) -> bool:
         return False
 
 
-def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
+def keep_as_fallback(directory: RunDirectory, checkpoint: Path, wanted: Collection[WeightsId] = ()) -> None:
     """Keep a checkpoint that contains all fragments as a fallback, in case a shard directory is lost.
 
     The checkpoint at step 0 is skipped, because rolling back to it is equivalent to starting a new run.
@@ -86,15 +80,15 @@ def keep_as_fallback(directory: RunDirectory, checkpoint: Path) -> None:
     target = directory.fallback / checkpoint.name
     if checkpoint.name != step_name(0) and not target.exists() and has_all_fragments(checkpoint):
         link_tree(checkpoint, target)
-        prune_checkpoints(directory.fallback, 1)
+        prune_checkpoints(directory.fallback, 1, wanted)
 
 
-def release_fallback(directory: RunDirectory, latest: Path) -> None:
+def release_fallback(directory: RunDirectory, latest: Path, wanted: Collection[WeightsId] = ()) -> None:
     """Delete the fallback checkpoint if ``latest`` contains all fragments."""
-    hidden = directory.path / ".fallback.old"  # a crash must not leave a partial checkpoint visible
-    shutil.rmtree(hidden, ignore_errors=True)
-    if directory.fallback.exists() and has_all_fragments(latest):
-        shutil.rmtree(directory.fallback.rename(hidden))
+    if not directory.fallback.exists() or not has_all_fragments(latest):
+        return
+    if all(delete_checkpoint(path, wanted) for path in checkpoint_paths(directory.fallback)):
+        shutil.rmtree(directory.fallback)
 
 
 def fallback_step(directory: RunDirectory, max_step: float = math.inf) -> int | None:

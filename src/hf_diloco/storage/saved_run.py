@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import shutil
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -25,7 +24,7 @@ from hf_diloco.data.leases.state import DataState
 from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.protocol.ancestry import Ancestry, Fork
-from hf_diloco.protocol.messages import Version
+from hf_diloco.protocol.messages import Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT
 from hf_diloco.protocol.shard_messages import FragmentInfo
@@ -39,17 +38,18 @@ from hf_diloco.storage.checkpoint import (
     latest_checkpoint,
     load_checkpoint,
     load_tensors,
-    prune_checkpoints,
     read_meta,
     replace_meta,
     save_checkpoint,
     step_name,
 )
+from hf_diloco.storage.evaluated import best_weights, prefer_evaluated
 from hf_diloco.storage.files import link_tree
 from hf_diloco.storage.fragment_files import (
     RemoteFragment,
     fragment_path,
     group_name,
+    is_complete,
     owned_groups,
     read_fragment,
     stored_fragments,
@@ -59,11 +59,12 @@ from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.journal import journal_entry, replay_journal
-from hf_diloco.storage.rollback import all_checkpoints, fallback_step, is_complete, last_rollback
+from hf_diloco.storage.retention import protected_checkpoints, prune_checkpoints
+from hf_diloco.storage.rollback import all_checkpoints, fallback_step, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import upgrade_metadata
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.run_totals import DampingTotals, Evaluation, FormatCounts, Workload
+from hf_diloco.storage.run_totals import DampingTotals, Evaluation, FormatCounts, Workload, evaluations_until
 from hf_diloco.storage.script_results import ScriptResults
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
@@ -338,6 +339,10 @@ class SavedRun:
             ancestry = ancestry._replace(forks=(Fork("rollback", ancestry.run_id, last.outer_step, last.number),))
         return ancestry
 
+    def best_weights(self, history: History) -> tuple[WeightsId, ...]:
+        """Return the best models of the run after the events of ``history``."""
+        return best_weights(history.script_results, [*self.facts.evaluations, *history.evaluations])
+
     def counts_lost_merges(self, tape: Path) -> bool:
         """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
 
@@ -368,13 +373,15 @@ class SavedRun:
         return merged, [line for line in history.merges if line.version > state.versions[line.fragment_index]]
 
 
-def keep_for_rollback(directory: RunDirectory, outer_step: int, config: SyncerConfig) -> None:
+def keep_for_rollback(
+    directory: RunDirectory, outer_step: int, config: SyncerConfig, wanted: Collection[WeightsId] = ()
+) -> None:
     """Exempt the first checkpoint after each multiple of ``save_every`` from regular pruning."""
     every = config.save_every
     name = step_name(outer_step)
     if every and outer_step // every > max(checkpoints_by_step(directory.joint), default=0) // every:
         link_tree(directory.checkpoints / name, directory.joint / name)
-        prune_checkpoints(directory.joint, config.keep_checkpoints)
+        prune_checkpoints(directory.joint, config.keep_checkpoints, wanted)
 
 
 def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
@@ -383,24 +390,38 @@ def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
     if outer_step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
         raise ConfigError(f"{directory.checkpoints} has no checkpoint for step {outer_step}. {available}.")
-    return SavedRun.from_checkpoint(load_checkpoint(paths[outer_step]))
+    return SavedRun.from_checkpoint(load_checkpoint(prefer_evaluated(directory, paths[outer_step])))
 
 
 def archive_newer_checkpoints(
-    directory: RunDirectory, outer_step: int, source: Path | None = None, *, with_journal: bool = True
+    directory: RunDirectory,
+    outer_step: int,
+    source: Path | None = None,
+    *,
+    with_journal: bool = True,
+    wanted: Collection[WeightsId] = (),
 ) -> None:
-    """Archive the checkpoints after ``outer_step``, so that a restart loads ``source``, a checkpoint of that step."""
+    """Archive the checkpoints after ``outer_step``, so that a restart loads ``source``, a checkpoint of that step.
+
+    Those of the ``wanted`` weights stay in ``evaluated/``, where a restart does not look.
+    """
     source = source or all_checkpoints(directory)[outer_step]
     if source != (target := directory.checkpoints / source.name):  # where a restart looks first
-        shutil.rmtree(target, ignore_errors=True)
+        if target.exists():
+            _archive(directory, target)
         link_tree(source, target)
+    spared = [path for path in protected_checkpoints(directory, wanted) if path.parent == directory.evaluated]
     journal = [directory.journal] if with_journal else []
     for kind in (*directory.checkpoint_kinds, *journal):
         for step, path in checkpoints_by_step(kind).items():
-            if step > outer_step:
-                archived = directory.gone_back / kind.name / f"{path.name}-{time.time_ns()}"
-                archived.parent.mkdir(parents=True, exist_ok=True)
-                path.rename(archived)
+            if step > outer_step and path not in spared:
+                _archive(directory, path)
+
+
+def _archive(directory: RunDirectory, path: Path) -> None:
+    archived = directory.gone_back / path.parent.name / f"{path.name}-{time.time_ns()}"
+    archived.parent.mkdir(parents=True, exist_ok=True)
+    path.rename(archived)
 
 
 def latest_run(directory: RunDirectory) -> SavedRun | None:
@@ -482,6 +503,8 @@ class History:
                     self.script_results = self.script_results.with_evaluation(event.score)
                 case events.BestCheckpoint():
                     self.script_results = self.script_results.with_best(event.score)
+                case events.Stage():
+                    self.script_results = self.script_results.with_stage(event.metric, event.stage)
                 case events.Recovered():  # drop merges newer than the recovered versions
                     adopted = [fragment.adopted for fragment in event.fragments]
                     self.merges = [one for one in self.merges if one.version <= adopted[one.fragment_index]]
@@ -498,9 +521,11 @@ class History:
         for fork in ancestry.forks[len(self.ancestry.forks) :]:
             if fork.kind == "rollback" and fork.incarnation == self.incarnation:
                 self.known_learners, self.gone_learners = set(), set()
-                self.evaluations = [one for one in self.evaluations if one.outer_step <= fork.outer_step]
+                evaluated = best_weights(self.script_results, self.evaluations)
+                kept = [weights for weights in evaluated if weights.step <= fork.outer_step]
+                self.evaluations = evaluations_until(self.evaluations, fork.outer_step, kept)
                 self.states = [one for one in self.states if one.outer_step <= fork.outer_step]
-                self.script_results = self.script_results.until(fork.outer_step).continued()
+                self.script_results = self.script_results.until(fork.outer_step, kept).continued()
                 self.final = self.finished = False
         if ancestry.first_incarnation >= self.ancestry.first_incarnation:
             self.ancestry = ancestry

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import WeightsId
-from hf_diloco.storage.checkpoint import checkpoints_by_step, prune_checkpoints
+from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.checkpoint_schedule import (
     PAUSE_PER_WRITE,
     allows_long_journal,
@@ -22,12 +22,12 @@ from hf_diloco.storage.checkpoint_schedule import (
     free_bytes_for_long_journal,
     max_journal_bytes,
 )
-from hf_diloco.storage.evaluated import keep_nearest
 from hf_diloco.storage.files import free_bytes
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, prune_journal
+from hf_diloco.storage.retention import keep_evaluated, prune_checkpoints
 from hf_diloco.storage.rollback import is_hourly_due, keep_as_fallback, keep_as_hourly, release_fallback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
@@ -189,21 +189,23 @@ class Saver:
         directory = self._directory.checkpoints
         try:
             already_kept = checkpoints_by_step(self._directory.before_spike)
-            keep_before_spikes(self._directory, {*already_kept, *self.spike_steps})
+            keep_before_spikes(self._directory, {*already_kept, *self.spike_steps}, self.evaluated)
+            # The new checkpoint replaces one of the same step, which may hold a best model.
+            keep_evaluated(self._directory, self.evaluated)
             if self._state.remote and self._earlier is not None:
-                keep_as_fallback(self._directory, self._earlier)
+                keep_as_fallback(self._directory, self._earlier, self.evaluated)
             path = save_run(
                 directory, self._run_spec, self._state, self._initial_model, facts, earlier=self._earlier, remote=remote
             )
             shutil.rmtree(self._directory.path / INCOMING, ignore_errors=True)
-            keep_nearest(self._directory, self.evaluated)
+            keep_evaluated(self._directory, self.evaluated)
             # After a rollback, the new checkpoint was linked from the kept one, so that is only released now.
-            keep_before_spikes(self._directory, self.spike_steps)
-            keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config)
+            keep_before_spikes(self._directory, self.spike_steps, self.evaluated)
+            keep_for_rollback(self._directory, facts.outer_step, self._run_spec.config, self.evaluated)
             if is_hourly:
-                keep_as_hourly(self._directory, path)
-            release_fallback(self._directory, path)
-            prune_checkpoints(directory, self._run_spec.config.keep_checkpoints)
+                keep_as_hourly(self._directory, path, self.evaluated)
+            release_fallback(self._directory, path, self.evaluated)
+            prune_checkpoints(directory, self._run_spec.config.keep_checkpoints, self.evaluated)
             prune_journal(self._directory.journal, directory, self._state.num_owned_parameters)
         except DiLoCoError:
             raise

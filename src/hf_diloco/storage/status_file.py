@@ -47,17 +47,19 @@ class KeptModel(Struct, kw_only=True):
     """The syncer's checkpoint of an evaluated model."""
 
     checkpoint_step: int
-    is_exact: bool  # It has the weights that were evaluated.
+    is_exact: bool  # It has the parameters that were evaluated.
     steps_ahead: float  # This is the mean over the fragments. It is negative if the checkpoint is older.
+    has_other_buffers: bool = False  # The learner evaluated with its own buffers, such as batch norm statistics.
 
 
 class BetterModel(Struct, kw_only=True):
-    """An earlier global model whose evaluation loss was clearly lower than that of the saved one."""
+    """The global model for which ``--eval-every`` has found the lowest loss of a stage."""
 
     outer_step: int
     loss: float
     checkpoint_step: int | None = None  # of the checkpoint that was kept for it
     kept: KeptModel | None = None
+    stage: str = ""
 
 
 class LastingSpike(Struct, kw_only=True):
@@ -185,9 +187,10 @@ class Status(Struct, kw_only=True):
     evaluations: list[tuple[int, float]] = field(default_factory=list)  # global step and loss of the latest ones
     best_evaluation: tuple[int, float] | None = None
     saved_model_loss: Annotated[float | None, _help("Evaluation loss of the model saved at the end or a stop.")] = None
-    better_model: BetterModel | None = None
+    lowest_losses: list[BetterModel] = field(default_factory=list)  # beginning with the latest stage
+    better_model: BetterModel | None = None  # the first of those, if it is clearly better than the saved model
     script_results: ScriptResults = field(default_factory=ScriptResults)
-    kept_models: dict[str, KeptModel] = field(default_factory=dict)  # for `script_results.best`, by stage
+    kept_models: dict[str, KeptModel] = field(default_factory=dict)  # for the best evaluations of scripts, by stage
     setting_warnings: list[str] = field(default_factory=list)  # The run has overridden these settings of scripts.
     mirror_step: Annotated[int | None, _help("Global step of the newest copy in the mirror.")] = None
     mirror_age_seconds: Annotated[float | None, _help("Age of the mirror's newest copy, or time without any.")] = None

@@ -37,7 +37,6 @@ from hf_diloco.storage.journal import Journal
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.run_totals import lowest_loss
 from hf_diloco.storage.saved_run import Facts, SavedRun, read_history
 from hf_diloco.storage.saver import Saver
 from hf_diloco.storage.tape import Tape, read_events
@@ -111,7 +110,7 @@ class RunCoordinator:
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self.overlap = OverlapCheck(links, tape, self.data.coverage)
         self.health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
-        self.best_models = BestModels(run_directory, self.ancestry.forks)
+        self.best_models = BestModels(run_directory)
         self.evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
@@ -160,9 +159,9 @@ class RunCoordinator:
         self.evaluations = EvaluationSchedule(self.rounds, links, tape, self.ledger, self.outer_step)
         self.amendments = Amendments(self.initial_model.auxiliary, self.rounds.members, self.ledger, links)
         self.script_evaluations = ScriptEvaluations(
-            resumption.history.script_results, self.rounds.members, tape, links, self.best_models
+            resumption.history.script_results, self.rounds.members, tape, links, self.best_models, incarnation
         )
-        self.best_models.keep_lowest(lowest_loss(self.ledger.evaluations))
+        self.best_models.keep_lowest(self.ledger.evaluations)
         self.shared_progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
@@ -277,6 +276,7 @@ class RunCoordinator:
         welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
         run_key = self.ancestry.run_key(self.run_spec.length.amount, self.run_spec.num_reopenings)
         welcome = replace(welcome, shares_auxiliary=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
+        welcome = replace(welcome, has_peers=self._has_peers(learner_id))
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))
         if decision.accounted or decision.warning:
             self._links.send([learner_id], ms.CheckpointAhead(accounted=decision.accounted))
@@ -287,6 +287,12 @@ class RunCoordinator:
         self.shared_progress.join(learner_id, hello, admission, run_key)
         self._shards.open_session(learner_id)
         self._handle(learner_id, self.shared_progress.on_run_clock(learner_id, hello))
+
+    def _has_peers(self, learner_id: int) -> bool:
+        """Return whether another learner is connected, or whether several have ever shared a merge."""
+        workload = self.ledger.workload
+        has_shared_merge = workload is not None and workload.max_participants > 1
+        return has_shared_merge or any(one.learner_id != learner_id for one in self.rounds.members.connected())
 
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
@@ -378,12 +384,12 @@ class RunCoordinator:
                 self._auxiliary.leave(learner_id, is_final=True)
                 self.evaluations.final.confirm(learner_id)
             case ms.ScriptEvaluated():
-                self.ledger.account(learner_id).stage = message.stage
+                self.ledger.account(learner_id).stage = self.script_evaluations.stage_of(message)
             case ms.EvaluationBegins() | ms.ScriptWarning():
                 pass  # observed above
             case ms.Evaluated():
                 self.evaluations.record(learner_id, message, self.outer_step)
-                self.best_models.keep_lowest(lowest_loss(self.ledger.evaluations))
+                self.best_models.keep_lowest(self.ledger.evaluations)
                 self.best_models.end_evaluation(learner_id)
             case ms.Update():
                 if message.fragment_index not in self.state.remote:  # else it was routed before the run was resharded

@@ -137,7 +137,7 @@ class Evaluations:
                 output_dir=os.path.abspath(args.output_dir or "."),
                 loads_best=bool(args.load_best_model_at_end),
             )
-            member.learner.reports.report(report)
+            member.learner.reports.report(self._stage.described_in(report) if self._stage else report)
 
     def _mean_loss(self, metrics: Mapping[str, Any], prefix: str) -> float | None:
         """Average the finite losses of the evaluation datasets."""

@@ -1,8 +1,9 @@
-"""Identifies a stage of a Trainer's run. Scores are comparable while the metric and the data stay the same."""
+"""Identifies the metric and the data of a Trainer's evaluations. The syncer decides whether they begin a new stage."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import datasets
@@ -11,7 +12,7 @@ from transformers import Trainer, TrainingArguments
 
 from hf_diloco.data.sources.fingerprint import digest_of, table_fingerprint
 from hf_diloco.data.sources.probe import probe_stream
-from hf_diloco.protocol.messages import Score
+from hf_diloco.protocol.messages import Score, ScriptEvaluated
 
 
 class EvaluationStage(NamedTuple):
@@ -34,6 +35,11 @@ class EvaluationStage(NamedTuple):
     def name(self) -> str:
         """The value of ``Score.stage``."""
         return f"{digest_of(self.metric, self.greater_is_better, self.eval_data or self.run_length):x}"
+
+    def described_in(self, report: ScriptEvaluated) -> ScriptEvaluated:
+        """Add what the syncer needs to decide whether this learner begins a stage of the run, or joins one."""
+        metric = f"{'max' if self.greater_is_better else 'min'} {self.metric or 'loss'}"
+        return replace(report, metric=metric, knows_data=bool(self.eval_data))
 
     def includes(self, score: Score, position: Mapping[str, Any]) -> bool:
         """Return whether the score of a checkpoint belongs to this stage."""

@@ -78,6 +78,9 @@ class ScriptEvaluated:
     output_dir: str = ""
     loads_best: bool = False  # The script replaces its model with the best checkpoint when its training ends.
     stage: str = ""  # This also applies to the evaluations that the syncer requests.
+    metric: str = ""  # This names the metric of that stage, and its direction.
+    knows_data: bool = False  # The name of the stage identifies the evaluation set.
+    first_syncer: int = 0  # This is the incarnation of the first syncer that has welcomed the learner's process.
 
 
 @dataclass(frozen=True, kw_only=True)

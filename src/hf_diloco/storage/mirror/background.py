@@ -14,10 +14,10 @@ from pathlib import Path
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import checkpoints_by_step, read_meta
+from hf_diloco.storage.fragment_files import is_complete
 from hf_diloco.storage.mirror.ownership import MirrorTakenError
 from hf_diloco.storage.mirror.store import open_mirror
 from hf_diloco.storage.mirror.upload import Uploader
-from hf_diloco.storage.rollback import is_complete
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from hf_diloco.storage.tape import Tape, whole_bytes

@@ -96,15 +96,17 @@ def add_evaluation(model_dir: Path, results: ScriptResults, saved_loss: float | 
     if results.latest is not None:
         label = "last evaluation" if results.latest.model == "final" else "last evaluation, of an earlier model"
         lines.append(f"- {label}: {html.escape(describe_score(results.latest))}\n")
-    if results.best and results.best[0].model != "final":
-        lines.append(f"- best checkpoint, which is not stored here: {html.escape(describe_score(results.best[0]))}\n")
+    if results.best and results.selected[0].model != "final":
+        lines.append(
+            f"- best checkpoint, which is not stored here: {html.escape(describe_score(results.selected[0]))}\n"
+        )
     _write_evaluation(model_dir, lines)
 
 
 def add_selection(model_dir: Path, status: Status, checkpoint_step: int) -> None:
     """Replace the evaluation in the card of a checkpoint that was kept as a best model, before its score was known."""
     lines = []
-    for score in status.script_results.best:
+    for score in status.script_results.selected:
         kept = status.kept_models.get(score.stage)
         if kept is not None and kept.checkpoint_step == checkpoint_step:
             lines += [

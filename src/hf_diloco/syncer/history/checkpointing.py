@@ -10,7 +10,6 @@ from pathlib import Path
 
 from torch import Tensor
 
-from hf_diloco.algorithm.codec import encoded_size
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import events
@@ -98,13 +97,12 @@ class Checkpointer:
         steps = [version.outer_step for version in self._state.versions]
         return self._best_models.takes_checkpoint(sum(steps) / len(steps))
 
-    def make_room(self, needed_bytes: float = math.inf) -> None:
-        """Give up the checkpoints for which no space is reserved, if the disk is full."""
-        self._spikes.make_room()
-        self._best_models.make_room(needed_bytes)
+    def make_room(self) -> None:
+        """Give up the checkpoints from before spikes if the disk is full. Best models stay, and merges pause."""
+        self._spikes.make_room(self._best_models.wanted)
 
     def _poll_spikes(self, now: float) -> None:
-        self._spikes.poll(now)
+        self._spikes.poll(now, self._best_models.wanted)
         # The mirror's newest copy may already be damaged, so it needs the chosen checkpoint soon.
         if self._mirror is not None and set(self._spikes.kept_steps) - set(self._saver.spike_steps):
             self._mirror.request_upload()
@@ -165,8 +163,7 @@ class Checkpointer:
         facts = self._flushed_facts()
         self._saver.evaluated = self._best_models.wanted
         self._record(self._saver.write_now(facts, self._tape, lambda: remote), facts.coverage, durable=True)
-        # The export of the model needs room too.
-        self.make_room(encoded_size(self._state.layout.num_parameters, "fp32"))
+        self.make_room()  # The export of the model needs room too.
         self._poll_spikes(time.monotonic())
 
     def published(self) -> PublishedTensors:

@@ -15,9 +15,12 @@ from pathlib import Path
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry, Fork
+from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events
+from hf_diloco.storage.evaluated import nearest, stored_in
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.storage.run_totals import evaluations_until
 from hf_diloco.storage.saved_run import History, SavedRun, latest_run
 from hf_diloco.storage.tape_parts import whole_bytes
 from hf_diloco.syncer.data.distribution import replay_data
@@ -136,9 +139,23 @@ def rolled_back(directory: RunDirectory, latest: SavedRun, target: SavedRun, *, 
     readers = set(kept.data.state.readers) if target.run_spec.num_epochs else set()
     replaced = set(target.facts.replaced_learners)
     history = replace(history, known_learners=readers, gone_learners=set(), replaced_learners=replaced)
-    history.script_results = history.script_results.until(fork.outer_step)
+    remaining = _best_models_until(directory, latest.best_weights(history), target)
+    history.script_results = history.script_results.until(fork.outer_step, remaining)
+    kept.ledger.evaluations = evaluations_until(reached.ledger.evaluations, fork.outer_step, remaining)
     base = kept.checkpoint().with_spec(with_length_of(target.run_spec, latest.run_spec))
     return _as_base(base, history, _with_fork(history.ancestry, fork), _tape_end(directory, latest))
+
+
+def _best_models_until(directory: RunDirectory, best: Iterable[WeightsId], target: SavedRun) -> list[WeightsId]:
+    """Return the best models whose checkpoints a rollback to ``target`` does not undo."""
+    stored, remaining = stored_in(directory), []
+    for weights in best:
+        found = nearest(stored, weights)
+        # A score must not outlive its model: with a distant substitute, it would keep out the models of the retry.
+        is_near = found is not None and abs(found.steps_ahead_of(weights)) <= target.run_spec.config.sync_every
+        if found is not None and is_near and found.outer_step <= target.facts.outer_step:
+            remaining.append(weights)
+    return remaining
 
 
 def restored(directory: RunDirectory, saved: SavedRun, generation: int) -> SavedRun:

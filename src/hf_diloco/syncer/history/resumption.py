@@ -24,6 +24,7 @@ from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history import continuation
+from hf_diloco.syncer.history.best_models import BestModels
 from hf_diloco.syncer.history.extension import check_unit
 from hf_diloco.syncer.history.recipe_position import stored_recipe_step
 from hf_diloco.syncer.status.accounting import Ledger
@@ -37,6 +38,7 @@ class Resumption:
         history: The events since that checkpoint.
         incarnation: The sequence number of this syncer process.
         num_restarts: How many syncer processes of the run have died, as opposed to being stopped.
+        best_models: The best models of the stored run.
         warnings: What the user should know about the start.
 
     Raises:
@@ -67,6 +69,10 @@ class Resumption:
         self.history = self._read_tape_alone() if self.saved is None else self._read_history(self.saved)
         self.incarnation = self.history.next_incarnation
         self.num_restarts = self.history.num_restarts + self.history.is_running
+        self.best_models = BestModels(directory)
+        if self.saved is not None:
+            self.best_models.keep_selected(self.history.script_results)
+            self.best_models.keep_lowest([*self.saved.facts.evaluations, *self.history.evaluations])
         self._epochs = epochs
         # A run by epochs may have stored a --total-steps that an earlier release ignored.
         is_stored = self.saved is not None and config.total_steps == self._stored_steps()
@@ -226,7 +232,9 @@ class Resumption:
         assert saved is not None
         # Undone or damaged checkpoints of later steps would be kept in place of the next good ones.
         step, path = saved.checkpoint.outer_step, saved.checkpoint.path
-        archive_newer_checkpoints(self._directory, step, path, with_journal=self._rollback is not None)
+        is_rollback = self._rollback is not None
+        wanted = () if is_rollback else saved.best_weights(self.history)
+        archive_newer_checkpoints(self._directory, step, path, with_journal=is_rollback, wanted=wanted)
         if self._rollback is not None:
             self._record_rollback(self._rollback, tape)
 

@@ -94,5 +94,6 @@ class EvaluationSchedule:
         evaluation = Evaluation(
             message.outer_step, message.loss, message.score, message.digests, stage, message.weights
         )
-        self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()))
+        # The event is durable, because the next checkpoint may delete the model that it supersedes.
+        self._tape.record(events.Evaluation(learner_id=learner_id, **evaluation._asdict()), durable=True)
         self._ledger.evaluations.append(evaluation)

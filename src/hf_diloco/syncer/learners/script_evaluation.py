@@ -9,23 +9,35 @@ from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
 from hf_diloco.protocol.syncer.member_states import Connection
 from hf_diloco.protocol.syncer.members import Members
 from hf_diloco.storage import events
-from hf_diloco.storage.script_results import ScriptResults, ScriptScore
+from hf_diloco.storage.script_results import CurrentStage, ScriptResults, ScriptScore
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.history.best_models import BestModels
 from hf_diloco.syncer.status.scores import describe_best
+
+_OTHER_DATA = (
+    "The learners evaluate on different data, so their scores may select the wrong best model. Give all of them the "
+    "same evaluation set, and seed any sampling of it. To change the set, stop the run and resume it."
+)
 
 
 class ScriptEvaluations:
     """The syncer's side of ``learner.reporting_link``."""
 
     def __init__(
-        self, results: ScriptResults, members: Members, tape: Tape, links: SyncerLinks, best_models: BestModels
+        self,
+        results: ScriptResults,
+        members: Members,
+        tape: Tape,
+        links: SyncerLinks,
+        best_models: BestModels,
+        incarnation: int,
     ) -> None:
         self.results = results
         self._members = members
         self._tape = tape
         self._links = links
         self._best_models = best_models
+        self._incarnation = incarnation
         best_models.keep_selected(results)
         self._hosts: dict[int, str] = {}
         self._stages: dict[int, str] = {}
@@ -60,7 +72,7 @@ class ScriptEvaluations:
 
     def announce_best(self) -> None:
         """Tell each learner about the best model of its stage, if that or its location has changed."""
-        messages = {one.stage: self._describe(one) for one in self.results.best}
+        messages = {one.stage: self._describe(one) for one in self.results.selected}
         for learner_id, stage in self._stages.items():
             if stage in messages and messages[stage] != self._announced.get(learner_id):
                 self._announced[learner_id] = messages[stage]
@@ -86,27 +98,59 @@ class ScriptEvaluations:
             for learner_id in self.awaited(now)[:1]
         ]
 
+    def stage_of(self, report: ms.ScriptEvaluated) -> str:
+        """Return the stage in which the scores of an observed report are compared."""
+        current = self.results.stages.get(report.metric)
+        return current.name if current else report.stage
+
+    def _enter_stage(self, learner_id: int, report: ms.ScriptEvaluated) -> None:
+        """Let the first report of a metric since the syncer's start decide its stage, and warn of other data.
+
+        Only a new process begins a stage. One that has outlived a syncer continues the stage that it has been in.
+        """
+        current = self.results.stages.get(report.metric)
+        is_new_launch = current is None or report.first_syncer > current.incarnation
+        stage = CurrentStage(
+            name=report.stage if is_new_launch else self.stage_of(report), incarnation=self._incarnation
+        )
+        self._update(self.results.with_stage(report.metric, stage), events.Stage(metric=report.metric, stage=stage))
+        if report.knows_data and report.stage != stage.name and learner_id not in self._stages:
+            self.results = self.results.with_warning(_OTHER_DATA)
+            self._tape.warn(_OTHER_DATA, [learner_id])
+            self._links.send([learner_id], ms.Notice(text=_OTHER_DATA))
+
     def _record(self, learner_id: int, report: ms.ScriptEvaluated) -> None:
+        if report.metric:
+            self._enter_stage(learner_id, report)
+        self._stages[learner_id] = stage = self.stage_of(report)
         host, output_dir = self._hosts[learner_id], report.output_dir
 
         def with_origin(score: ms.Score) -> ScriptScore:
+            fields = score._replace(stage=stage if score.stage == report.stage else score.stage)._asdict()
             return ScriptScore(
-                learner_id=learner_id, host=host, output_dir=output_dir, loads_best=report.loads_best, **score._asdict()
+                learner_id=learner_id, host=host, output_dir=output_dir, loads_best=report.loads_best, **fields
             )
 
-        self._stages[learner_id] = report.stage
         if report.latest is not None:
             latest = with_origin(report.latest)
             self._update(self.results.with_evaluation(latest), events.ScriptEvaluation(score=latest))
         for score in filter(None, (report.best, report.latest)):
-            if (results := self.results.with_best(with_origin(score))).best:
-                best = results.best[0]
-                self._update(results, events.BestCheckpoint(host=best.host, output_dir=best.output_dir, score=best))
+            self._select(with_origin(score))
         self._best_models.keep_selected(self.results)
-        self._best_models.end_evaluation(learner_id)
+        self._best_models.record_score(learner_id, report.latest.weights if report.latest else None)
         if report.latest is not None and report.latest.model == "final":
             self.forget(learner_id)
         self.announce_best()
+
+    def _select(self, score: ScriptScore) -> None:
+        if (results := self.results.with_best(score)) == self.results:
+            return
+        # The events are durable, because the next checkpoint may delete the model that they supersede.
+        for best in dict.fromkeys((results.best[0], results.selected[0])):
+            self._tape.record(
+                events.BestCheckpoint(host=best.host, output_dir=best.output_dir, score=best), durable=True
+            )
+        self.results = results
 
     def _update(self, results: ScriptResults, event: events.Event) -> None:
         if results != self.results:

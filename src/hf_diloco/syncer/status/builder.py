@@ -98,6 +98,7 @@ def _while_waiting(process: SyncerProcess, now: float) -> Status:
     config = process.config
     if process.resumption.saved is not None:
         status = stored_status(process.resumption.saved, process.resumption.history, now)
+        process.resumption.best_models.describe(status)
     else:
         status = Status(total_steps=config.total_steps)
         if not config.is_automatic("num_fragments"):  # the default depends on the model

@@ -48,13 +48,11 @@ def last_evaluation_line(status: Status) -> str:
 
 def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
     """Name the best model of each stage, beginning with the latest. With ``run_dir``, also say how to get it."""
-    results = status.script_results
     lines: list[str] = []
-    for score in results.best:
-        if score is results.best_of(score.stage):
-            label = "Best model of another stage or evaluation set" if lines else "Best model"
-            first, *rest = describe_best(score, status.kept_models.get(score.stage), run_dir)
-            lines += [f"{label}: {first}", *rest]
+    for score in status.script_results.selected:
+        label = "Best model of another stage or evaluation set" if lines else "Best model"
+        first, *rest = describe_best(score, status.kept_models.get(score.stage), run_dir)
+        lines += [f"{label}: {first}", *rest]
     return lines
 
 
@@ -67,7 +65,7 @@ def describe_best(score: ScriptScore, kept: KeptModel | None, run_dir: Path | No
         return [f"{lines[0]}, in {run_dir / 'model'}"]
     if kept is not None:
         lines.append(export_advice(kept, run_dir))
-    if score.checkpoint and (kept is None or abs(kept.steps_ahead) > _NEAR_STEPS):
+    if score.checkpoint and (kept is None or kept.has_other_buffers or abs(kept.steps_ahead) > _NEAR_STEPS):
         lines.append(f"The script saved it to {_printable(score.checkpoint)} on {_printable(score.host)}.")
     return lines
 
@@ -86,10 +84,12 @@ def export_advice(kept: KeptModel, run_dir: Path) -> str:
 
 def describe_kept(kept: KeptModel) -> str:
     """Say how the weights of a checkpoint relate to the evaluated ones."""
+    buffers = ", but with the run's buffers (such as batch norm statistics), so their score may differ"
+    remark = buffers if kept.has_other_buffers else ""
     if kept.is_exact:
-        return "the evaluated weights"
+        return f"the evaluated weights{remark}"
     num_steps = max(math.ceil(abs(kept.steps_ahead)), 1)
-    return f"global weights within about {num_steps:,} step{'s' * (num_steps > 1)} of the evaluated ones"
+    return f"global weights within about {num_steps:,} step{'s' * (num_steps > 1)} of the evaluated ones{remark}"
 
 
 def has_stopped_improving(status: Status) -> bool:

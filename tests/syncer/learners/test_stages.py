@@ -1,0 +1,99 @@
+"""Tests when the scores of a learner begin a stage, and when they join the current one."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import read_history
+from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.best_models import BestModels
+from hf_diloco.syncer.learners.script_evaluation import ScriptEvaluations
+
+pytestmark = pytest.mark.fast
+
+
+class Syncer:
+    """The part of a syncer that follows the evaluations. It restarts from its tape."""
+
+    def __init__(self, path):
+        self.directory, self.incarnation = RunDirectory(path), 0
+        self.tape, self.links = Tape(self.directory.tape), Mock()
+        self.restart()
+
+    def restart(self):
+        self.incarnation += 1
+        self.models = BestModels(self.directory)
+        results = read_history(self.directory.tape).script_results
+        self.evaluations = ScriptEvaluations(results, {}, self.tape, self.links, self.models, self.incarnation)
+
+    def report(self, learner_id, data, value, *, metric="loss", first_syncer=None):
+        self.evaluations.join(learner_id, Mock(host="host"))
+        score = ms.Score(1, None, "global", value, metric, value, stage=data, weights=ms.WeightsId(value))
+        first_syncer = first_syncer or self.incarnation
+        report = ms.ScriptEvaluated(latest=score, stage=data, metric=metric, knows_data=True, first_syncer=first_syncer)
+        self.evaluations.observe(learner_id, report)
+
+    @property
+    def best(self):
+        return [(one.stage, one.value) for one in self.evaluations.results.selected]
+
+    @property
+    def warned(self):
+        return [call.args[0] for call in self.links.send.call_args_list if isinstance(call.args[1], ms.Notice)]
+
+
+@pytest.fixture
+def syncer(tmp_path):
+    syncer = Syncer(tmp_path)
+    yield syncer
+    syncer.tape.close()
+
+
+def test_processes_with_unseeded_samples_share_one_stage_and_are_warned(syncer):
+    for learner_id in range(12):
+        syncer.report(learner_id, f"sample {learner_id}", 1.0 + abs(learner_id - 1))
+    assert syncer.best == [("sample 0", 1.0)]
+    assert syncer.models.wanted == (ms.WeightsId(1.0),)
+    assert syncer.warned == [[learner_id] for learner_id in range(1, 12)]
+    (warning,) = syncer.evaluations.results.warnings
+    assert "evaluate on different data" in warning
+
+
+@pytest.mark.parametrize(("data", "best"), [("a", [("a", 1.0)]), ("b", [("b", 2.0), ("a", 1.0)])])
+def test_resume_begins_a_stage_if_it_changes_the_evaluation_set(syncer, data, best):
+    syncer.report(0, "a", 1.0)
+    syncer.restart()
+    syncer.report(0, data, 2.0)
+    syncer.report(1, data, 3.0)
+    assert (syncer.best, syncer.warned) == (best, [])
+
+
+def test_learner_that_outlives_a_syncer_begins_no_stage(syncer):
+    syncer.report(0, "a", 1.0)
+    syncer.restart()
+    syncer.report(1, "b", 2.0, first_syncer=1)
+    syncer.report(2, "c", 3.0)
+    assert syncer.best == [("a", 1.0)]
+
+
+def test_crash_before_the_first_report_of_a_resume_does_not_compare_two_sets(syncer):
+    syncer.report(0, "hard", 2.0)
+    syncer.restart()
+    syncer.restart()
+    syncer.report(0, "easy", 1.0, first_syncer=2)
+    assert syncer.best == [("easy", 1.0), ("hard", 2.0)]
+
+
+def test_scores_of_two_metrics_are_never_compared(syncer):
+    syncer.report(0, "a", 2.0)
+    syncer.report(1, "b", 1.0, metric="error")
+    assert syncer.best == [("b", 1.0), ("a", 2.0)]
+
+
+def test_report_of_an_earlier_evaluation_does_not_release_the_weights_being_evaluated(syncer):
+    syncer.evaluations.join(0, Mock(host="host"))
+    syncer.evaluations.observe(0, ms.EvaluationBegins(weights=ms.WeightsId(9.0)))
+    syncer.evaluations.observe(0, ms.ScriptEvaluated(latest=ms.Score(1, None, "local", 1.0, weights=ms.WeightsId(1.0))))
+    assert syncer.models.wanted == (ms.WeightsId(9.0),)
