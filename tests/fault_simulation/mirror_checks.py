@@ -15,8 +15,10 @@ from fault_simulation.store import Bucket, buckets
 from fault_simulation.world import World
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import restore_if_empty
+from hf_diloco.syncer.history.resumption import Resumption
 
 
 def reports_success(world: World) -> bool:
@@ -61,6 +63,9 @@ def check_mirror(world: World) -> None:
         scheduler.fail(f"mirror restore: {error}")
         return
     run.promises.lose_disks(mirrored_at(run.status()))
+    resumption = Resumption(latest_run(directory).run_spec.config, directory)
+    resumption.best_models.describe(status := Status(script_results=resumption.history.script_results))
+    run.promises.review(status, directory)
     run.promises.check_files(directory)
     restored = read_model(ROOT / "exported")
     expect(all(torch.equal(restored[name], final[name]) for name in final), "mirror restore: the model differs")

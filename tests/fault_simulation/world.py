@@ -82,7 +82,7 @@ class World:
         """Stand in for the function with which a syncer writes its status."""
         write_status(path, status)
         if "eval_every" in self.scenario.settings:
-            run = next(run for run in self.runs if run.directory.status == path)
+            run = next(run for run in self.runs if run.path == path.parent)
             run.promises.review(as_status(status), run.directory)
 
     def wait_until(self, condition: Callable[[], object], num_steps: float) -> bool:

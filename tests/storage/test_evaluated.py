@@ -24,12 +24,13 @@ from hf_diloco.storage.mirror.store import open_mirror
 from hf_diloco.storage.mirror.upload import Uploader
 from hf_diloco.storage.rollback import keep_as_hourly
 from hf_diloco.storage.run_totals import Evaluation
-from hf_diloco.storage.saved_run import run_at_step
+from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.script_results import ScriptResults, ScriptScore
 from hf_diloco.storage.spike_checkpoint import give_way_on_full_disk
 from hf_diloco.storage.status_file import KeptModel, Status, write_status
 from hf_diloco.syncer.history.best_models import BestModels
 from hf_diloco.syncer.history.checkpointing import Checkpointer
+from hf_diloco.syncer.history.continuation import extended
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
 from hf_diloco.syncer.status.scores import best_model_lines
@@ -145,10 +146,22 @@ def test_later_merges_of_the_same_step_do_not_replace_a_best_model(run):
     weights = run_at_step(run.directory, 3).tensors()["w"].clone()
     run.select(best)
     run.saver.evaluated = run.models.wanted
-    run.advance()
+    last = run.advance()
     run.save(step=3)
     assert run.models.find(best) == KeptModel(checkpoint_step=3, is_exact=True, steps_ahead=0)
     assert torch.equal(run_at_step(run.directory, 3).tensors()["w"], weights)
+    run.select(last)
+    run.models.uncover()
+    assert run.models.find(last).is_exact
+    assert not torch.equal(run_at_step(run.directory, 3).tensors()["w"], weights)
+
+
+def test_extension_remembers_the_evaluation_of_the_final_model(run):
+    weights = run.advance()
+    run.save()
+    run.tape.record(events.Evaluation(learner_id=0, outer_step=3, loss=1.0, score=1.0, weights=weights))
+    base = extended(run.directory, latest_run(run.directory), run.run_spec)
+    assert base.best_weights(base.history(run.directory.tape)) == (weights,)
 
 
 def test_each_stage_keeps_its_lowest_loss(run):

@@ -20,6 +20,9 @@ from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_totals import Evaluation, lowest_losses
 from hf_diloco.storage.script_results import ScriptResults
 
+# This many models are kept while they are evaluated. Further evaluations at the same time share their checkpoints.
+MAX_CANDIDATES = 2
+
 
 class StoredWeights(NamedTuple):
     """A checkpoint that has all fragments."""

@@ -351,6 +351,8 @@ class RunCoordinator:
     def take(self, learner_id: int, message: ms.Message, payload: Tensor | None) -> None:
         """Handle a message from an admitted learner. Raise ``MessageError`` if it is invalid."""
         self.script_evaluations.observe(learner_id, message)
+        if self.saved and isinstance(message, ms.ScriptEvaluated):
+            self.best_models.uncover()
         if not self._is_connected(learner_id):
             self.amendments.take(learner_id, message, payload, self.run_spec.layout)
             return  # it has left, was rejected, or has not sent its Hello
@@ -391,6 +393,8 @@ class RunCoordinator:
                 self.evaluations.record(learner_id, message, self.outer_step)
                 self.best_models.keep_lowest(self.ledger.evaluations)
                 self.best_models.end_evaluation(learner_id)
+                if self.saved:
+                    self.best_models.uncover()
             case ms.Update():
                 if message.fragment_index not in self.state.remote:  # else it was routed before the run was resharded
                     self._on_update(self._updates.owner.receive(learner_id, message, payload))

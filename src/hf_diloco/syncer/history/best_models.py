@@ -10,14 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_diloco.protocol import messages as ms
-from hf_diloco.storage.evaluated import StoredWeights, best_weights, nearest, stored_in
+from hf_diloco.storage.evaluated import MAX_CANDIDATES, StoredWeights, best_weights, nearest, stored_in
+from hf_diloco.storage.retention import keep_evaluated, protected_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_totals import Evaluation, lowest_losses
 from hf_diloco.storage.script_results import ScriptResults
 from hf_diloco.storage.status_file import BetterModel, KeptModel, Status
 
-# This many models are kept while they are evaluated. Further evaluations at the same time share their checkpoints.
-_MAX_CANDIDATES = 2
 _TOLERATED_RISE = 0.01  # of the evaluation loss, from its lowest value to that of the saved model
 
 
@@ -56,7 +55,7 @@ class BestModels:
     @property
     def wanted(self) -> tuple[ms.WeightsId, ...]:
         """The weights to keep, beginning with the most valuable."""
-        candidates = list(dict.fromkeys(self._candidates.values()))[:_MAX_CANDIDATES]
+        candidates = list(dict.fromkeys(self._candidates.values()))[:MAX_CANDIDATES]
         return (*best_weights(self._results, self._lowest), *candidates)
 
     def takes_checkpoint(self, mean_step: float) -> bool:
@@ -67,6 +66,14 @@ class BestModels:
             if kept is None or (not kept.is_exact and mean_step - weights.step < abs(kept.steps_ahead)):
                 return True
         return False
+
+    def uncover(self) -> None:
+        """Release a superseded model whose step also names a better one. Call this if no checkpoint will follow."""
+        evaluated = self.directory.evaluated
+        protected = protected_checkpoints(self.directory, self.wanted)
+        if any(path.parent != evaluated and (evaluated / path.name).exists() for path in protected):
+            keep_evaluated(self.directory, self.wanted)
+            self.refresh()
 
     def refresh(self) -> None:
         """Record that checkpoints were written or deleted."""

@@ -205,4 +205,6 @@ def extended(directory: RunDirectory, final: SavedRun, run_spec: RunSpec, *, has
     learner_ids = {account["learner_id"] for account in final.facts.accounts}
     history = replace(final.history_in(directory), known_learners=learner_ids, gone_learners=set())
     base = _as_new_stage(final.with_spec(run_spec, has_new_data=has_new_data))
+    # The final model is evaluated after its checkpoint was written.
+    base = replace(base, facts=replace(base.facts, evaluations=[*base.facts.evaluations, *history.evaluations]))
     return _as_base(base, history, history.ancestry, _tape_end(directory, final))
