@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 
 import torch
 
@@ -63,7 +64,7 @@ def check_mirror(world: World) -> None:
         scheduler.fail(f"mirror restore: {error}")
         return
     run.promises.lose_disks(mirrored_at(run.status()))
-    resumption = Resumption(latest_run(directory).run_spec.config, directory)
+    resumption = Resumption(replace(latest_run(directory).run_spec.config, total_steps=None), directory)
     resumption.best_models.describe(status := Status(script_results=resumption.history.script_results))
     run.promises.review(status, directory)
     run.promises.check_files(directory)

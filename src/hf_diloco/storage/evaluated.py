@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ from hf_diloco.protocol.messages import Version, WeightsId
 from hf_diloco.storage.checkpoint import checkpoints_by_step, read_meta
 from hf_diloco.storage.fragment_files import is_complete
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_totals import Evaluation, lowest_losses
+from hf_diloco.storage.run_totals import Evaluation
 from hf_diloco.storage.script_results import ScriptResults
 
 # This many models are kept while they are evaluated. Further evaluations at the same time share their checkpoints.
@@ -56,10 +56,10 @@ class StoredWeights(NamedTuple):
         return min(later, default=math.inf)
 
 
-def best_weights(results: ScriptResults, evaluations: Sequence[Evaluation]) -> tuple[WeightsId, ...]:
-    """Return the best models of all stages, both by the scripts' metrics and by the loss of ``--eval-every``."""
+def best_weights(results: ScriptResults, lowest: Iterable[Evaluation]) -> tuple[WeightsId, ...]:
+    """Return the best models of all stages, by the scripts' metrics and by the losses of ``--eval-every``."""
     selected = [one.weights for one in results.selected if one.weights]
-    return (*selected, *(one.evaluated_weights for one in lowest_losses(evaluations)))
+    return (*selected, *(one.evaluated_weights for one in lowest))
 
 
 def stored_weights(*directories: Path) -> list[StoredWeights]:

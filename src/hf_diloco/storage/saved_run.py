@@ -64,7 +64,14 @@ from hf_diloco.storage.rollback import all_checkpoints, fallback_step, last_roll
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import upgrade_metadata
 from hf_diloco.storage.run_spec import RunSpec
-from hf_diloco.storage.run_totals import DampingTotals, Evaluation, FormatCounts, Workload, evaluations_until
+from hf_diloco.storage.run_totals import (
+    DampingTotals,
+    Evaluation,
+    FormatCounts,
+    Workload,
+    evaluations_until,
+    lowest_losses,
+)
 from hf_diloco.storage.script_results import ScriptResults
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import is_intact, tape_exists
@@ -341,7 +348,7 @@ class SavedRun:
 
     def best_weights(self, history: History) -> tuple[WeightsId, ...]:
         """Return the best models of the run after the events of ``history``."""
-        return best_weights(history.script_results, [*self.facts.evaluations, *history.evaluations])
+        return best_weights(history.script_results, lowest_losses([*self.facts.evaluations, *history.evaluations]))
 
     def counts_lost_merges(self, tape: Path) -> bool:
         """Return whether the statistics in this checkpoint include merges that were lost in a later recovery.
@@ -521,7 +528,7 @@ class History:
         for fork in ancestry.forks[len(self.ancestry.forks) :]:
             if fork.kind == "rollback" and fork.incarnation == self.incarnation:
                 self.known_learners, self.gone_learners = set(), set()
-                evaluated = best_weights(self.script_results, self.evaluations)
+                evaluated = best_weights(self.script_results, lowest_losses(self.evaluations))
                 kept = [weights for weights in evaluated if weights.step <= fork.outer_step]
                 self.evaluations = evaluations_until(self.evaluations, fork.outer_step, kept)
                 self.states = [one for one in self.states if one.outer_step <= fork.outer_step]
