@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import warnings
 from pathlib import Path
 from typing import Any, cast
@@ -39,9 +38,9 @@ logger = logging.getLogger(__name__)
 
 _POSITION = "hf-diloco data"  # in the stateful_callbacks of trainer_state.json
 
-# A learner that was started without the runner can look for its checkpoint before it creates the callback.
-if os.environ.get("HF_DILOCO_SYNCER"):
-    redirect_get_last_checkpoint(trainer_utils)
+# A learner that was started without the runner can look for its checkpoint before it creates the callback, and
+# can set its variables after this import. Outside a run, the function behaves as before.
+redirect_get_last_checkpoint(trainer_utils)
 
 
 def last_checkpoint(output_dir: str) -> str | None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import gc
 import json
 import os
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +21,11 @@ TRAINER_STATE = "trainer_state.json"  # the last file that Trainer writes to a c
 # This directory holds the best checkpoint if it is another learner's, or if a later process reuses its step number.
 KEPT_BEST = "_best"
 
+# The directories of learners, with their hidden variants, and the best model of `--eval-every`.
+_MADE_BY_LEARNERS = re.compile(r"\.?(learner-\d+.*|best)")
+
 _assigned: set[Path] = set()
+_cleared: set[Path] = set()  # by `_clear_for_restart`, until `use_learner_directory` restores them
 
 
 def learner_directory(output_dir: str | os.PathLike[str], learner_id: int | str | None) -> Path:
@@ -42,6 +49,8 @@ def current_learner_directory(output_dir: str | os.PathLike[str]) -> Path | None
 def use_learner_directory(args: TrainingArguments, learner_id: int | None) -> None:
     """Change ``args.output_dir`` and ``args.run_name`` to learner-specific values. Safe to call more than once."""
     shared = Path(args.output_dir or "tmp_trainer")
+    if shared.absolute() in _cleared:
+        shared = shared.parent
     own = learner_directory(shared, learner_id)
     if own == shared:
         return
@@ -52,8 +61,12 @@ def use_learner_directory(args: TrainingArguments, learner_id: int | None) -> No
     args.hub_model_id = args.hub_model_id or shared.absolute().name  # Trainer derives the default from output_dir
     args.output_dir = str(own)
     _assigned.add(own.absolute())
-    if args.should_save:
+    if args.should_save or own.absolute() in _cleared:
         own.mkdir(parents=True, exist_ok=True)
+    _cleared.discard(own.absolute())
+    _move_contents(_set_aside(own), own)
+    with contextlib.suppress(OSError):
+        _set_aside(own).rmdir()
 
 
 def is_assigned(directory: Path) -> bool:
@@ -93,9 +106,66 @@ def redirect_get_last_checkpoint(trainer_utils: Any) -> None:
         if own is not None and (checkpoint := newest_checkpoint(own)):
             return checkpoint
         # A checkpoint directly in output_dir comes from training without hf-diloco, which the run continues.
-        return original(shared.parent if own is not None and shared.name == own.name else folder)
+        if own is not None and shared.name == own.name:
+            return original(shared.parent)
+        checkpoint = original(folder)
+        if own is not None and checkpoint is None and own.parent == shared and not is_assigned(own.absolute()):
+            _clear_for_restart(own)
+        return checkpoint
 
     for module in list(sys.modules.values()):  # includes the modules that have imported the function by name
         names = getattr(module, "__dict__", {})
         if names.get("get_last_checkpoint") is original:
             names["get_last_checkpoint"] = get_last_checkpoint
+
+
+def _clear_for_restart(own: Path) -> None:
+    """Hide what learners have left in ``output_dir`` from a script that has found no checkpoint there.
+
+    Many scripts go on to refuse an ``args.output_dir`` that is not empty. The directories of other learners may be in
+    use, so the arguments already get this learner's directory, whose files are set aside until the Trainer exists.
+    """
+    entries = list(own.parent.iterdir())
+    if not (any(path.match("learner-*") for path in entries) and all(map(_is_made_by_learners, entries))):
+        return
+    _cleared.add(own.absolute())
+    arguments = _arguments_with(own.parent)
+    with contextlib.suppress(OSError):  # It has files, or another rank was faster.
+        if not arguments:
+            own.rmdir()
+            return
+        own.mkdir(exist_ok=True)
+        _move_contents(own, _set_aside(own))
+        for args in arguments:
+            args.hub_model_id = args.hub_model_id or own.parent.absolute().name
+            args.output_dir = str(own)
+
+
+def _is_made_by_learners(path: Path) -> bool:
+    """Return whether a path belongs to learners, or is a directory, such as that of a tracker, with only such paths."""
+    if _MADE_BY_LEARNERS.fullmatch(path.name):
+        return True
+    names = [child.name for child in path.glob("*")]
+    return bool(names) and all(map(_MADE_BY_LEARNERS.fullmatch, names))
+
+
+def _arguments_with(output_dir: Path) -> list[TrainingArguments]:
+    """Find the script's arguments. ``get_last_checkpoint`` is given only their path."""
+    from transformers import TrainingArguments
+
+    arguments = [one for one in gc.get_objects() if issubclass(type(one), TrainingArguments)]
+    return [args for args in arguments if Path(getattr(args, "output_dir", None) or "tmp_trainer") == output_dir]
+
+
+def _set_aside(own: Path) -> Path:
+    return own.with_name(f".{own.name}-earlier")
+
+
+def _move_contents(source: Path, target: Path) -> None:
+    """Move the entries of a directory, without replacing any. Several ranks may do this at once."""
+    with contextlib.suppress(FileNotFoundError):
+        for path in list(source.iterdir()):
+            target.mkdir(exist_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                if not os.path.lexists(target / path.name):
+                    path.rename(target / path.name)

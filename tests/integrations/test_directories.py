@@ -1,0 +1,88 @@
+"""Tests that what learners leave in ``output_dir`` does not block a script which requires an empty one."""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from transformers import TrainingArguments, trainer_utils
+
+from hf_diloco.integrations.trainer import directories
+from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
+
+pytestmark = pytest.mark.fast
+
+
+@pytest.fixture
+def is_refused(monkeypatch):
+    """Return the check of Transformers 4's examples, as learner 0 runs it."""
+    monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:29600")
+    monkeypatch.setenv("HF_DILOCO_LEARNER_ID", "0")
+    redirect_get_last_checkpoint(trainer_utils)
+    return lambda args: trainer_utils.get_last_checkpoint(args.output_dir) is None and bool(os.listdir(args.output_dir))
+
+
+def arguments(out, *names):
+    for name in names:
+        (out / name).parent.mkdir(parents=True, exist_ok=True)
+        if name.endswith("/"):
+            (out / name).mkdir()
+        else:
+            (out / name).write_text("")
+    return TrainingArguments(str(out), use_cpu=True, report_to="none")
+
+
+def contents(out):
+    return {str(path.relative_to(out)) for path in out.rglob("*")}
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["learner-0/"],
+        ["learner-1/"],
+        ["learner-0/runs/today/events", "learner-0/log.txt", "learner-0/checkpoint-5/model.safetensors"],
+        ["learner-0/", "learner-1/checkpoint-5/trainer_state.json", "best/config.json", "logs/learner-1/events"],
+    ],
+)
+def test_files_of_learners_neither_block_a_restart_nor_get_lost(tmp_path, is_refused, names):
+    args = arguments(tmp_path / "out", *names)
+    before = contents(tmp_path / "out")
+    assert not is_refused(args)
+    assert args.hub_model_id == "out"
+    use_learner_directory(args, 0)
+    assert (args.output_dir, args.run_name) == (str(tmp_path / "out/learner-0"), "out-learner-0")
+    assert contents(tmp_path / "out") == before | {"learner-0"}
+
+
+def test_files_return_after_a_process_has_died_before_creating_its_trainer(tmp_path, is_refused, monkeypatch):
+    assert not is_refused(arguments(tmp_path, "learner-0/log.txt"))
+    monkeypatch.setattr(directories, "_cleared", set())
+    args = arguments(tmp_path)
+    assert not is_refused(args)
+    use_learner_directory(args, 0)
+    assert contents(tmp_path) == {"learner-0", "learner-0/log.txt"}
+
+
+def test_empty_directory_is_removed_for_a_script_that_checks_a_plain_path(tmp_path, is_refused):
+    (tmp_path / "learner-0").mkdir()
+    assert not is_refused(SimpleNamespace(output_dir=tmp_path))
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "data/train.csv", "empty/"])
+def test_files_of_the_user_still_block_the_script(tmp_path, is_refused, name):
+    args = arguments(tmp_path, "learner-0/log.txt", name)
+    before = contents(tmp_path)
+    assert is_refused(args)
+    assert (Path(args.output_dir), contents(tmp_path)) == (tmp_path, before)
+
+
+def test_directory_of_an_existing_trainer_stays(tmp_path, is_refused):
+    use_learner_directory(arguments(tmp_path), 0)
+    assert is_refused(SimpleNamespace(output_dir=tmp_path))
+    assert contents(tmp_path) == {"learner-0"}
+
+
+def test_nothing_is_hidden_outside_a_run(tmp_path, is_refused, monkeypatch):
+    monkeypatch.delenv("HF_DILOCO_SYNCER")
+    assert is_refused(arguments(tmp_path, "learner-0/"))
