@@ -1,6 +1,7 @@
 """Tests that a Trainer's callbacks reach the steps that they wait for, although a new process skips steps."""
 
 import copy
+import dataclasses
 import io
 import json
 import pickle
@@ -15,8 +16,10 @@ from test_distributed_data import learner, table
 from transformers import TrainerCallback, TrainerControl, TrainerState
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 
+from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.integrations.shared.overrides import Hooks, Override
 from hf_diloco.integrations.trainer.adapter import _call_event
+from hf_diloco.integrations.trainer.merged_steps import MergedSteps
 from hf_diloco.integrations.trainer.missed_steps import MAX_MISSED_STEPS, MissedSteps
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep
 from hf_diloco.model.parameters import ModelParameters
@@ -39,14 +42,14 @@ class Asks(TrainerCallback):
         self.function(state.global_step)
 
 
-def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], model=None):
+def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], model=None, merged=None):
     """Send the events of a process that joins at step 40, and return its `MissedSteps`."""
     handler = CallbackHandler([DefaultFlowCallback()], model, None, None, None)
     handler.callbacks = list(callbacks)
     state, control = TrainerState(global_step=40 if resumed_at else 0, max_steps=100), TrainerControl()
     parameters = ModelParameters(model or torch.nn.Linear(1, 1))
     member = SimpleNamespace(parameters=parameters, data=SimpleNamespace(gather=gather))
-    missed = MissedSteps(handler, member, range(resumed_at, 40), Hooks())
+    missed = MissedSteps(handler, member, range(resumed_at, 40), Hooks(), merged)
     handler.on_train_begin(None, state, control)
     Override(handler, "call_event", partial(_call_event, missed))
     handler.on_epoch_begin(None, state, control)
@@ -304,6 +307,141 @@ def test_pruned_weights_stay_zero_through_the_repeated_first_step():
     optimizer.on_substep_end = lambda *args, **kwargs: setattr(model.bias, "data", model.bias.data + 1)
     restart(Masks(), optimizer, model=model)
     assert model.bias.item() == 0
+
+
+@pytest.mark.parametrize(
+    ("step", "run_step", "has_peers", "expected"),
+    [
+        (19, 40, False, [0, 0]),
+        (20, 40, False, [1, 0]),
+        (30, 40, False, [1, 1]),
+        (21, 38, False, [0, 0]),  # Trainer's count is two steps ahead of the run's.
+        (25, 40, True, [0, 0]),
+    ],
+)
+def test_replayed_edit_stays_in_the_fragments_that_lack_its_step(step, run_step, has_peers, expected):
+    model = torch.nn.Embedding.from_pretrained(torch.zeros(2, 3), freeze=False)
+    fragments = sorted(FragmentLayout.build({"weight": (2, 3)}, 2).fragments, key=lambda one: one.slices[0].first_row)
+    last_merges = list(zip(fragments, [20, 30], strict=True))
+    member = SimpleNamespace(
+        learner=SimpleNamespace(global_step=run_step),
+        num_missed_steps=run_step,
+        has_peers=lambda: has_peers,
+        data=SimpleNamespace(gather=lambda own: [last_merges]),
+    )
+    merged = MergedSteps(member, range(40))
+    last_merges[0] = fragments[0], 41  # This merge precedes the replay, so only a peer can have brought the edit.
+    restart(Asks(lambda count: count == step and model.weight.data.add_(1)), model=model, merged=merged)
+    assert model.weight.tolist() == [[value] * 3 for value in expected]
+
+
+class Profiles(TrainerCallback):
+    def __init__(self, start, stop):
+        self.start, self.stop, self.is_running, self.ends = start, stop, False, []
+
+    def on_step_begin(self, args, state, control, **kwargs):
+        if state.global_step == self.start:
+            self.switch(True)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        self.ends.append(state.global_step.real)
+        if state.global_step == self.stop:
+            self.switch(False)
+
+    def switch(self, is_running):
+        self.is_running = is_running
+
+
+@pytest.mark.parametrize("stop", [11, 12, 15, 40, 41, 42, 44])
+def test_what_a_replayed_step_switches_on_is_switched_off(stop):
+    callback = Profiles(10, stop)
+    restart(callback)
+    assert not callback.is_running
+    assert callback.ends == [1, 42, *([stop] if stop < 42 else []), 43, 44, 45, 46]
+
+
+def test_replayed_torch_profiler_is_stopped():
+    callback, profiler = Profiles(10, 15), torch.autograd.profiler.profile()
+    callback.switch = lambda is_running: profiler.__enter__() if is_running else profiler.__exit__(None, None, None)
+    restart(callback)
+    is_running = torch.autograd._profiler_enabled()
+    if is_running:
+        callback.switch(False)
+    assert (profiler.entered, is_running) == (True, False)
+
+
+def test_ranks_replay_the_same_end_if_only_one_has_switched_something_on():
+    def gather(own):
+        return [own, {("Profiles", 0): Comparisons(equal_at_end={14})} if isinstance(own, dict) else own]
+
+    callback = Profiles(10, 15)
+    callback.switch = bool
+    restart(callback, gather=gather)
+    assert callback.ends.count(15) == 1
+
+
+@pytest.mark.parametrize(
+    ("old_phase", "is_due", "saved"),
+    [
+        (1, lambda step: step in (20, 43), [43]),
+        (None, lambda step: step % 11 == 0, [44]),
+        (None, lambda step: step in (5, 43), [43]),
+    ],
+)
+def test_replayed_phase_does_not_repeat_an_unrelated_save(old_phase, is_due, saved):
+    class Phases(Saves):
+        phase = old_phase
+
+        def on_step_begin(self, args, state, control, **kwargs):
+            self.phase = 2 if state.global_step == 10 else self.phase
+
+    callback = Phases(is_due)
+    restart(callback)
+    assert (callback.phase, callback.saved) == (2, saved)
+
+
+@dataclasses.dataclass(frozen=True)
+class Freezes(TrainerCallback):
+    layer: torch.nn.Module
+
+    def on_train_begin(self, *args, **kwargs):
+        self.layer.bias.requires_grad_(False)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == 10:
+            self.layer.bias.requires_grad_(True)
+
+
+class Forwards:
+    def __init__(self, inner):
+        object.__setattr__(self, "inner", inner)
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+    def __setattr__(self, name, value):
+        setattr(self.inner, name, value)
+
+
+@pytest.mark.parametrize("wrap", [lambda callback: callback, Forwards], ids=["frozen dataclass", "__getattr__"])
+def test_callback_that_takes_no_attribute_is_replayed(wrap):
+    model = torch.nn.Linear(1, 1)
+    callback = wrap(Freezes(model))
+    attributes = dict(vars(callback))
+    restart(callback, model=model)
+    assert model.bias.requires_grad
+    assert vars(callback) == attributes
+
+
+def test_callback_with_only_slots_is_replayed():
+    class Slots:
+        __slots__ = ("inner",)
+        __getattr__ = Forwards.__getattr__
+
+    callback = Slots()
+    callback.inner = Asks(lambda step: step == 10 or hash(step))
+    restart(callback)
+    assert callback.inner.seen == CASES["phase"][1]
 
 
 def test_new_process_does_not_reset_a_trained_layer_again(run):

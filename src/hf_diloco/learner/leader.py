@@ -19,6 +19,7 @@ import hf_diloco
 from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.device_copies import Download
+from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
@@ -327,6 +328,12 @@ class Leader(Rank):
     def versions(self) -> tuple[ms.Version | None, ...]:
         """The versions of the global fragments that this learner has applied."""
         return tuple(fragment.version for fragment in self._state.fragments)
+
+    @property
+    def last_merges(self) -> list[tuple[Fragment, int]]:
+        """Each fragment, with the outer step of the version that this learner has applied."""
+        steps = [version.outer_step if version else 0 for version in self.versions]
+        return list(zip(self._fragments, steps, strict=True))
 
     @property
     def global_weights(self) -> ms.WeightsId:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from io import FileIO
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.model.stored import Stored, checksum, is_plain, local_shard
+from hf_diloco.model.stored import Rows, Stored, checksum, is_plain, local_shard
+from hf_diloco.model.zero import is_zero
 
 logger = logging.getLogger(__name__)
 
@@ -65,39 +67,79 @@ class Stash(ExitStack):
         return load
 
 
+class _Key(NamedTuple):
+    name: str
+    shape: torch.Size
+    checksum: int
+
+
 class Backup:
     """Undoes writes into this rank's part of some tensors. They are looked up each time, in case one is replaced."""
 
     def __init__(self, tensors: Callable[[], Mapping[str, Stored]]) -> None:
         self._tensors = tensors
         self._stash = Stash()
-        self._copies: dict[tuple[str, torch.Size, int], Callable[[], Tensor]] = {}
+        self._copies: dict[_Key, Callable[[], Tensor]] = {}
+        self._taken: dict[str, _Key] = {}
 
     @contextmanager
-    def undoing_writes(self, *, is_frequent: bool) -> Iterator[None]:
+    def undoing_writes(self, *, is_frequent: bool, kept: Mapping[str, Sequence[Rows]]) -> Iterator[None]:
         """Restore the tensors after a block. Frequent blocks copy only those whose checksum has changed."""
         if not is_frequent:  # A checksum misses a permutation.
             self.close()
-        before = {}
-        for name, shard in self._shards().items():
-            key = before[name, shard.shape] = name, shard.shape, checksum(shard)
+        self.take()
+        yield
+        self.restore(trusts_checksums=is_frequent, kept=kept)
+
+    def take(self) -> None:
+        """Copy the tensors, except those whose checksum is that of an earlier copy."""
+        self._taken = {}
+        for name, _, shard in self._shards():
+            key = self._taken[name] = _Key(name, shard.shape, checksum(shard))
             if key not in self._copies:
                 self._copies[key] = self._stash.put(shard)
-        yield
-        for name, shard in self._shards().items():
-            old_key = before.get((name, shard.shape))
-            if old_key and not (is_frequent and old_key == (name, shard.shape, checksum(shard))):
-                shard.data.copy_(self._copies[old_key]())
+
+    def changes(self, names: Container[str]) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield the old and the new values, on the CPU, of those of the named tensors whose checksum has changed."""
+        for key, _, shard in self._taken_shards():
+            if key.name in names and key.checksum != checksum(shard):
+                yield self._copies[key](), shard.detach().cpu()
+
+    def restore(self, *, trusts_checksums: bool = False, kept: Mapping[str, Sequence[Rows]] | None = None) -> None:
+        """Write the copies back, except into the ``kept`` rows of the whole tensors."""
+        for key, stored, shard in self._taken_shards():
+            if trusts_checksums and key.checksum == checksum(shard):
+                continue
+            views = _local_views(stored, (kept or {}).get(key.name, ()))
+            kept_values = [view.clone() for view in views]
+            shard.data.copy_(self._copies[key]())
+            for view, values in zip(views, kept_values, strict=True):
+                view.copy_(values)
 
     def close(self) -> None:
-        """Release the copies. The next block makes new ones."""
+        """Release the copies."""
         self._stash.close()
         self._stash = Stash()
         self._copies.clear()
+        self._taken.clear()
 
-    def _shards(self) -> dict[str, Tensor]:
-        shards = {name: local_shard(stored.tensor) for name, stored in self._tensors().items()}
-        return {name: shard for name, shard in shards.items() if is_plain(shard)}
+    def _shards(self) -> Iterator[tuple[str, Stored, Tensor]]:
+        for name, stored in self._tensors().items():
+            if is_plain(shard := local_shard(stored.tensor)):
+                yield name, stored, shard
+
+    def _taken_shards(self) -> Iterator[tuple[_Key, Stored, Tensor]]:
+        for name, stored, shard in self._shards():
+            key = self._taken.get(name)
+            if key is not None and key.shape == shard.shape:
+                yield key, stored, shard
+
+
+def _local_views(stored: Stored, ranges: Sequence[Rows]) -> list[Tensor]:
+    """Return this rank's part of some rows. ZeRO has no such views, because its rows are gathered from all ranks."""
+    if is_zero(stored.tensor):
+        return []
+    return [stored.rows(held) for rows in ranges for held in stored.held_rows(*rows)]
 
 
 def _transfer(move: Callable[[memoryview], int | None], tensor: Tensor) -> None:

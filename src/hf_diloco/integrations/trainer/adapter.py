@@ -200,7 +200,9 @@ class TrainerAdapter:
         session, state = self._session, self.trainer.state
         if not session.member.position.has_fixed_steps:  # Trainer must not stop at an estimate.
             state.max_steps = max(state.max_steps, state.global_step + 1)
+        session.stale_copies.release()
         control = original(*args, **kwargs)
+        session.stale_copies.after_event()
         session.last_step.after_callbacks()
         self._skip_missed_steps()
         if session.missed_steps:
@@ -237,11 +239,15 @@ class TrainerAdapter:
 
         if member.learner.take_save_wanted() or member.stop_requested:
             control.should_save = True
-        if self._decision is not Decision.CONTINUE:
+        is_last = self._decision is not Decision.CONTINUE
+        if is_last:
             control.should_training_stop = True
             session.warnings.before_end()
             # If this declines, `_on_step_end` carries out the decision after the script's callbacks.
             session.last_step.finish_first(partial(self._carry_out, control))
+        has_left = member.has_ended and not member.holds_global
+        if (is_last or control.should_evaluate) and not has_left:
+            session.stale_copies.before_event("on_step_end", is_last=is_last)
 
     def _maybe_log_save_evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save for this step, and again for each epoch that the run has completed meanwhile."""
@@ -260,6 +266,7 @@ class TrainerAdapter:
                 self._exit_preempted()
             is_due = self._end_epoch()
         if not self.trainer.control.should_training_stop:
+            self._session.stale_copies.release()
             self._begin_epoch()
         elif not member.stop_requested:
             self._evaluations.review_best(member)
@@ -276,6 +283,7 @@ class TrainerAdapter:
     def _after_loop(self) -> None:
         """Decide how to end if Trainer has left its loop for a reason of its own. Idempotent."""
         member, control = self._session.member, self.trainer.control
+        self._session.stale_copies.undo()
         if member.stop_requested:
             self._decision = Decision.DRAIN
         elif not member.has_ended:
@@ -290,6 +298,7 @@ class TrainerAdapter:
         decision, self._decision = self._decision, Decision.CONTINUE
         if decision is Decision.CONTINUE:
             return
+        self._session.stale_copies.undo()
         self._session.loss.report_last(member)
         if decision is Decision.FINISH:
             finish = member.end_loop if self._session.has_work else member.shutdown.finish
@@ -348,6 +357,7 @@ class TrainerAdapter:
             self.close()
             end_training(self.trainer, after=after)
 
+        self._session.stale_copies.undo()
         self._session.member.shutdown.exit(self._save, close)
 
     def close(self) -> None:
@@ -398,7 +408,10 @@ class TrainerAdapter:
         state.epoch = float(epoch)
         epochs.num_ended = int(epoch)
         epochs.is_open = False
+        if self.trainer.args.eval_strategy == IntervalStrategy.EPOCH and not self._session.member.has_ended:
+            self._session.stale_copies.before_event("on_epoch_end", is_last=False)
         self._send("on_epoch_end")
+        self._session.stale_copies.after_event()
         return True
 
     def _send(self, event: str) -> None:

@@ -2,12 +2,15 @@
 
 A callback may freeze a layer at step 0 and unfreeze it at step 10. If its process joins at step 40, Trainer counts
 0, 41, 42, 43. During the same steps, that callback sees 0, 10, 11, 43. Only its step events see these counts, so logs,
-checkpoints and the other callbacks follow the run, and no event is added.
+checkpoints and the other callbacks follow the run.
 
 Only ``on_step_begin`` is replayed. In the later events, callbacks save, evaluate and record the count, so they need a
 plain integer, and must not overwrite the results of step 10. Those events are replayed only for a callback that has
-itself frozen a parameter. What a callback writes into the model in a replayed step is undone, because the run's model
-already has that edit. Step 0 is exempt: every callback sees it, also one that must mask pruned weights at each step.
+itself frozen a parameter. A callback that switches something on in a replayed step, such as a profiler, gets one more
+``on_step_end``, for the first step that it waits for there.
+
+What a callback writes into the model in a replayed step is undone in the fragments that already have that step. Step 0
+is exempt: every callback sees it, also one that must mask pruned weights at each step.
 """
 
 from __future__ import annotations
@@ -15,9 +18,9 @@ from __future__ import annotations
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Set
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from transformers import TrainerCallback, TrainerState
@@ -26,6 +29,7 @@ from transformers.trainer_callback import CallbackHandler
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.rank_store import is_first_rank
+from hf_diloco.integrations.trainer.merged_steps import MergedSteps
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep, save_plain_steps
 from hf_diloco.model.stash import Backup
 
@@ -54,11 +58,18 @@ class CatchUp:
         self.is_awaited = self.is_done = self.may_miss = False
         self._resumed_at = self._first_open = resumed_at
         self._awaited: set[int] = set()
+        self._exact: set[int] = set()
         self._seen: set[int] = set()
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the current step is a skipped one that the callback has tested for equality."""
+        return self.is_awaited and self.step in self._exact
 
     def record(self, comparisons: Comparisons) -> None:
         """Add what the callback has asked on one rank during the current step."""
         self._awaited |= comparisons.equal
+        self._exact |= comparisons.equal
         self.may_miss |= comparisons.is_incomplete
         # A bound may hide a test for equality. Later bounds are ignored, because periodic callbacks move theirs.
         if self.step == 0:
@@ -83,11 +94,19 @@ class CatchUp:
 class MissedSteps:
     """Watches the callbacks during the first steps of a process that skips steps. Create it on all ranks."""
 
-    def __init__(self, handler: CallbackHandler, member: Membership, skipped: range, hooks: Hooks) -> None:
+    def __init__(
+        self,
+        handler: CallbackHandler,
+        member: Membership,
+        skipped: range,
+        hooks: Hooks,
+        merged: MergedSteps | None = None,
+    ) -> None:
         self.is_done = False
         self.handler = handler
         self._member = member
         self._skipped = skipped
+        self._merged = merged
         self._trained = member.parameters.trainable.values()
         self._backup = Backup(member.parameters.run_tensors)
         hooks.callback(self._backup.close)
@@ -95,12 +114,14 @@ class MissedSteps:
         self._keys: dict[int, _Key] = {}
         self._catch_ups: dict[_Key, CatchUp] = {}
         self._comparisons: defaultdict[_Key, Comparisons] = defaultdict(Comparisons)
+        # The callbacks that have switched something on in the current step, and how to send them its end again.
+        self._switched_on: set[_Key] = set()
+        self._step_ends: dict[_Key, Callable[..., None]] = {}
         self._has_begun = False
         # Trainer is in the middle of `on_train_begin`, so that event does not pass through `deliver`.
         self._first_hooks = hooks.enter_context(Hooks())
         for callback in filter(acts_on_steps, handler.callbacks):
-            hook = self._first_hooks.enter_context(Hooks())
-            hook.override(callback, "on_train_begin", partial(self._on_train_begin, callback, hook))
+            self._watch_train_begin(callback)
 
     @property
     def doubtful_callbacks(self) -> list[str]:
@@ -111,12 +132,21 @@ class MissedSteps:
         """Choose the step that each callback sees next."""
         if self.is_done:
             return
-        self._backup.close()
+        if self._merged is not None:
+            self._merged.update()
         # Rank 0 may be the only one to compare the count.
+        ends: defaultdict[_Key, set[int]] = defaultdict(set)
         for of_rank in self._member.data.gather(dict(self._comparisons)):
             for key, comparisons in of_rank.items():
                 self._catch_ups[key].record(comparisons)
+                ends[key] |= comparisons.equal_at_end
+        for key, send in self._step_ends.items():
+            if ends[key]:
+                self._replay_end(key, min(ends[key]), send)
         self._comparisons.clear()
+        self._switched_on.clear()
+        self._step_ends.clear()
+        self._backup.close()
         for catch_up in self._catch_ups.values():
             if not catch_up.is_done:
                 catch_up.advance(trainer_step)
@@ -152,18 +182,23 @@ class MissedSteps:
         has_frozen = id(callback) in self._freezers
         is_watched = is_first_event or (has_frozen and not all(one.requires_grad for one in self._trained))
         is_behind = catch_up.step + num_ended < count
-        if is_behind and is_first_event and is_first_rank():
-            text = "%s replays the step from global_step %d to %d for the callback %s"
-            logger.warning(text, self._member, catch_up.step, catch_up.step + 1, key[0])
+        if is_behind and is_first_event:
+            self._announce(key, catch_up.step)
         if is_first_event or has_frozen:
             count = catch_up.step + num_ended
+        elif num_ended and catch_up.is_exact:
+            self._step_ends[key] = send
         # This covers all events, because `on_step_begin` may only set a flag for a later one.
-        may_repeat_edit = is_behind and catch_up.step in self._skipped and _has_own_code(callback, event)
+        may_repeat_edit = is_behind and _has_own_code(callback, event)
         asked = Comparisons()
-        with self._backup.undoing_writes(is_frequent=event == "on_substep_end") if may_repeat_edit else nullcontext():
+        with self._undoing_edits(catch_up.step, event) if may_repeat_edit else nullcontext():
             # A callback is most likely to store the count of the step that it has waited for, so that is a plain int.
             if is_watched and not catch_up.is_awaited:
                 _send_watched(send, WatchedStep(count, catch_up.step, asked))
+            elif is_first_event and catch_up.is_exact:
+                self._send_exact_step(callback, count, send)
+            elif key in self._step_ends and key in self._switched_on:
+                comparisons.equal_at_end = _awaited_ends(send, count, catch_up.step)
             else:
                 # The run has continued beyond an awaited step, for example because the user has resumed it.
                 send(count, may_stop=not catch_up.is_awaited)
@@ -173,10 +208,46 @@ class MissedSteps:
         comparisons.below |= asked.below
         comparisons.is_incomplete |= asked.is_incomplete or (not is_watched and _has_own_code(callback, event))
 
-    def _on_train_begin(self, callback: TrainerCallback, hook: Hooks, call: Any, *args: Any, **kwargs: Any) -> Any:
-        hook.close()  # The callback may copy or store its attributes.
-        with self._noting_freezes(callback):
-            return call(*args, **kwargs)
+    def _send_exact_step(self, callback: TrainerCallback, count: int, send: Callable[..., None]) -> None:
+        before = _switches(callback)
+        send(count, may_stop=False)
+        if _switches(callback) - before:
+            self._switched_on.add(self._keys[id(callback)])
+
+    def _replay_end(self, key: _Key, step: int, send: Callable[..., None]) -> None:
+        self._announce(key, step)
+        with self._undoing_edits(step, "on_step_end"):
+            send(step + 1, may_stop=False)
+
+    def _announce(self, key: _Key, step: int) -> None:
+        if is_first_rank():
+            text = "%s replays the step from global_step %d to %d for the callback %s"
+            logger.warning(text, self._member, step, step + 1, key[0])
+
+    def _undoing_edits(self, step: int, event: str) -> AbstractContextManager[None]:
+        if step not in self._skipped:
+            return nullcontext()
+        kept = self._merged.rows_without(step) if self._merged else {}
+        return self._backup.undoing_writes(is_frequent=event == "on_substep_end", kept=kept)
+
+    def _watch_train_begin(self, callback: TrainerCallback) -> None:
+        """Hook the event in the instance's dictionary, because a callback may refuse or forward assignments."""
+        attributes, original = _attributes(callback), callback.on_train_begin
+        was_attribute = "on_train_begin" in attributes
+
+        def unhook() -> None:
+            if attributes.get("on_train_begin") is on_train_begin:
+                del attributes["on_train_begin"]
+                if was_attribute:
+                    attributes["on_train_begin"] = original
+
+        def on_train_begin(*args: Any, **kwargs: Any) -> Any:
+            unhook()  # The callback may copy or store its attributes.
+            with self._noting_freezes(callback):
+                return original(*args, **kwargs)
+
+        attributes["on_train_begin"] = on_train_begin
+        self._first_hooks.callback(unhook)
 
     @contextmanager
     def _noting_freezes(self, callback: TrainerCallback) -> Iterator[None]:
@@ -184,6 +255,13 @@ class MissedSteps:
         yield
         if not all(parameter.requires_grad for parameter in thawed):
             self._freezers.add(id(callback))
+
+
+def _awaited_ends(send: Callable[..., None], count: int, first_step: int) -> set[int]:
+    """Send ``on_step_end``, and return the earlier steps from ``first_step`` on whose end the callback waits for."""
+    asked, current_step = Comparisons(), count - 1
+    _send_watched(partial(send, may_stop=False), WatchedStep(count, current_step, asked))
+    return {step for step in asked.equal if first_step <= step < current_step}
 
 
 def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:
@@ -200,8 +278,24 @@ def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:
 
 def _listed_steps(callback: TrainerCallback) -> list[int]:
     """Return the integers that a callback holds in sets or as keys, because a lookup compares only their hashes."""
-    tables = [value for value in vars(callback).values() if isinstance(value, Mapping | Set)]
+    tables = [value for value in _attributes(callback).values() if isinstance(value, Mapping | Set)]
     return [key for table in tables for key in table if type(key) is int]
+
+
+def _switches(callback: TrainerCallback) -> set[str]:
+    """Name the attributes of a callback that are neither None nor False, and PyTorch's profiler if it is running."""
+    names = {name for name, value in _attributes(callback).items() if value is not None and value is not False}
+    if torch._C._autograd._profiler_enabled():
+        names.add("torch.profiler")
+    return names
+
+
+def _attributes(callback: TrainerCallback) -> dict[str, Any]:
+    """Return the dictionary of a callback, or an empty one if it has only slots."""
+    try:
+        return cast(dict[str, Any], object.__getattribute__(callback, "__dict__"))
+    except AttributeError:
+        return {}
 
 
 def acts_on_steps(callback: TrainerCallback) -> bool:
@@ -210,5 +304,10 @@ def acts_on_steps(callback: TrainerCallback) -> bool:
 
 
 def _has_own_code(callback: TrainerCallback, event: str) -> bool:
-    module = getattr(getattr(type(callback), event, None), "__module__", None) or ""
+    return is_own_code(getattr(type(callback), event, None))
+
+
+def is_own_code(method: object) -> bool:
+    """Return whether a method of a callback comes from the script or its framework."""
+    module = getattr(method, "__module__", None) or ""
     return not module.startswith(("transformers.", "hf_diloco."))

@@ -25,8 +25,10 @@ from hf_diloco.integrations.trainer.epochs import RunEpochs
 from hf_diloco.integrations.trainer.last_step import LastStep
 from hf_diloco.integrations.trainer.length import apply_epochs, trainer_phases
 from hf_diloco.integrations.trainer.loss import RecentLoss
+from hf_diloco.integrations.trainer.merged_steps import MergedSteps
 from hf_diloco.integrations.trainer.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
+from hf_diloco.integrations.trainer.stale_copies import StaleCopies
 from hf_diloco.integrations.trainer.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.integrations.trainer.trackers import separate_trackers
@@ -60,7 +62,12 @@ class TrainerSession:
         self.epochs = RunEpochs(member) if feed else None
         self.unused_pass = UnusedPass(dataloader, feed, hooks) if feed else None
         skipped = range(state.global_step, state.global_step + self.num_to_skip)
-        self.missed_steps = MissedSteps(trainer.callback_handler, member, skipped, hooks) if skipped else None
+        self.missed_steps: MissedSteps | None = None
+        if skipped:
+            merged = MergedSteps(member, skipped)
+            self.missed_steps = MissedSteps(trainer.callback_handler, member, skipped, hooks, merged)
+        self.stale_copies = StaleCopies(trainer.callback_handler, member)
+        hooks.callback(self.stale_copies.release)
         self.warnings = StepWarnings(trainer, member, self.missed_steps)
         self.last_step = LastStep(member)
         hooks.callback(self.last_step.warn_if_unsaved)
