@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+import safetensors.torch
 import torch
 import yaml
 from test_distributed_data import learner, table
@@ -358,6 +359,24 @@ def test_what_a_replayed_step_switches_on_is_switched_off(stop):
     restart(callback)
     assert not callback.is_running
     assert callback.ends == [1, 42, *([stop] if stop < 42 else []), 43, 44, 45, 46]
+
+
+def test_replayed_end_does_not_overwrite_a_snapshot(tmp_path):
+    class Snapshots(Profiles):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            super().on_step_end(args, state, control)
+            if state.global_step in (self.stop, 44):
+                directory = tmp_path / str(state.global_step)
+                directory.mkdir()
+                model.save_pretrained(directory)
+                torch.save(model.state_dict(), directory / "weights.pt")
+                safetensors.torch.save_file(model.state_dict(), directory / "weights.safetensors")
+
+    callback, model = Snapshots(10, 20), torch.nn.Linear(1, 1)
+    model.save_pretrained = lambda directory: (directory / "config.json").touch()
+    restart(callback, model=model)
+    assert not callback.is_running
+    assert [len(list((tmp_path / step).iterdir())) for step in ("20", "44")] == [0, 3]
 
 
 def test_replayed_torch_profiler_is_stopped():

@@ -7,7 +7,7 @@ checkpoints and the other callbacks follow the run.
 Only ``on_step_begin`` is replayed. In the later events, callbacks save, evaluate and record the count, so they need a
 plain integer, and must not overwrite the results of step 10. Those events are replayed only for a callback that has
 itself frozen a parameter. A callback that switches something on in a replayed step, such as a profiler, gets one more
-``on_step_end``, for the first step that it waits for there.
+``on_step_end``, for the first step that it waits for there. It cannot save a model in that event.
 
 What a callback writes into the model in a replayed step is undone in the fragments that already have that step. Step 0
 is exempt: every callback sees it, also one that must mask pruned weights at each step.
@@ -22,6 +22,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, cast
 
+import safetensors.torch
 import torch
 from transformers import TrainerCallback, TrainerState
 from transformers.trainer_callback import CallbackHandler
@@ -216,7 +217,7 @@ class MissedSteps:
 
     def _replay_end(self, key: _Key, step: int, send: Callable[..., None]) -> None:
         self._announce(key, step)
-        with self._undoing_edits(step, "on_step_end"):
+        with self._undoing_edits(step, "on_step_end"), _without_saves(self.handler.model):
             send(step + 1, may_stop=False)
 
     def _announce(self, key: _Key, step: int) -> None:
@@ -262,6 +263,16 @@ def _awaited_ends(send: Callable[..., None], count: int, first_step: int) -> set
     asked, current_step = Comparisons(), count - 1
     _send_watched(partial(send, may_stop=False), WatchedStep(count, current_step, asked))
     return {step for step in asked.equal if first_step <= step < current_step}
+
+
+@contextmanager
+def _without_saves(model: Any) -> Iterator[None]:
+    """Skip the usual ways to save a model, which would replace the snapshot of an earlier step with later weights."""
+    with Hooks() as hooks:
+        for target, name in ((torch, "save"), (safetensors.torch, "save_file"), (model, "save_pretrained")):
+            if hasattr(target, name):
+                hooks.override(target, name, lambda *_, **__: None)
+        yield
 
 
 def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:
