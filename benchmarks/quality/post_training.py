@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from quality_tasks import TASKS, Examples, Learner, Task, build_model, held_out
+from quality_tasks import NUM_CLASSES, NUM_FEATURES, TASKS, Examples, Learner, Task, build_model, held_out
 from small_llama import SmallLlama
 from torch import Tensor
 from torch.nn import functional
@@ -187,6 +187,27 @@ class Grpo(FineTuning):
 
     def held_out_loss(self) -> float:
         return 1 - self.score()
+
+
+class NewHead(Learner):
+    """Trains only a new classifier head, on the features of a frozen model."""
+
+    def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, **options: Any) -> None:
+        super().__init__(task, data, seed=seed, **options)
+        torch.manual_seed(seed)
+        self.model = torch.nn.Linear(NUM_FEATURES, NUM_CLASSES)
+        torch.nn.init.normal_(self.model.weight, std=task.initial_std)
+        self.weights = dict(self.model.named_parameters(prefix="classifier"))
+        self._optimizers = [torch.optim.AdamW(self.weights.values(), fused=True)]
+
+    def backward(self, inputs: Tensor, targets: Tensor) -> None:
+        self._optimizers[0].zero_grad()
+        functional.cross_entropy(self.model(inputs), targets).backward()
+
+    @torch.no_grad()
+    def held_out_loss(self) -> float:
+        features, labels = held_out(self._task)
+        return float(functional.cross_entropy(self.model(features), labels))
 
 
 METHODS = {"sft": FineTuning, "lora": Lora, "dpo": Dpo, "lora_dpo": LoraDpo, "grpo": Grpo, "reward": RewardModel}

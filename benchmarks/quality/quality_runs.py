@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import torch
-from post_training import METHODS, Lora
+from post_training import METHODS, Lora, NewHead
 from quality_tasks import TASKS, Learner, base_digest, batches
 from standard_diloco import train_synchronously
 
@@ -129,6 +129,8 @@ def train(setup: Setup, lr: float, seed: int) -> Result:
     expected = {} if setup.num_late else {"expected_learners": len(shards)}
     config = config_from_dict({"total_steps": task.num_steps, **expected, **setup.settings})
     kind = METHODS[task.post_training] if task.post_training else Learner
+    if task.text == "features":
+        kind = NewHead
     if setup.data_parallel:
         halfway = task.num_steps // 2
         early = islice(batches(task, seed, shards[: len(shards) - setup.num_late], len(shards)), halfway)

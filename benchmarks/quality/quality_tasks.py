@@ -34,6 +34,8 @@ CACHE = Path(__file__).parents[2] / "build" / "quality"  # tokenized text and pr
 _NUM_CHARACTERS = 128
 _NUM_BPE_CHUNKS = {"english": 9500, "torch": 1000, "more_torch": 5000}  # enough for one pass of the longest run
 _NUM_HELD_OUT = 40_000  # sequences of a corpus
+NUM_CLASSES, NUM_FEATURES = 100, 128
+_CLASS_SPREAD, _FEATURE_SCALE = 0.4, 0.35
 _CHUNK = 2048  # characters; a chunk is either trained on or held out
 
 Examples = tuple[Tensor, Tensor]  # inputs and targets
@@ -51,6 +53,7 @@ class Task:
     llama: tuple[int, int, int] = (2, 64, 192)  # layers, hidden size and MLP size
     vocab_size: int = _NUM_CHARACTERS  # a larger one is that of a BPE tokenizer
     is_tied: bool = False  # the embeddings and the head
+    initial_std: float = 0.02
     lora_rank: int = 8
     num_experts: int = 1  # with more, the model is a Mixtral that routes each token to two
     weight_decay: float = 0.0
@@ -65,7 +68,15 @@ _ENGLISH = Task(num_steps=3000, weight_decay=0.1, num_held_out=4096, first_lr=4e
 _TUNING = Task(num_steps=200, num_held_out=512, first_lr=1e-3)
 _BPE = replace(_ENGLISH, vocab_size=4096, is_tied=True, llama=(2, 32, 96), num_held_out=2048, first_lr=8e-3)
 _SHORT_BPE = replace(_BPE, num_steps=1000, first_lr=32e-3)
+_SMALL_BPE = replace(_ENGLISH, vocab_size=1024, num_held_out=2048)
+# A Llama of width 2,048 starts at a standard deviation of 0.02. With this factor, a width of 64 has the same activations.
+# Its weights turn as fast as the wide model's if the rate is also multiplied by it, and the weight decay is divided.
+WIDTH_SCALE = (2048 / 64) ** 0.5
+_SCALED = replace(_SMALL_BPE, initial_std=0.02 * WIDTH_SCALE, weight_decay=0.1 / WIDTH_SCALE)
 TASKS = {
+    "scaled": _SCALED,
+    "scaled_muon": replace(_SCALED, muon=True),
+    "width_128": replace(_SMALL_BPE, llama=(2, 128, 320)),
     "tied": _BPE,
     "untied": replace(_BPE, is_tied=False),
     "bpe": _SHORT_BPE,
@@ -94,6 +105,7 @@ TASKS = {
     "lora_dpo": replace(_TUNING, post_training="lora_dpo", first_lr=4e-3),
     "lora_2_dpo": replace(_TUNING, post_training="lora_dpo", lora_rank=2, first_lr=8e-3),
     "grpo": replace(_TUNING, post_training="grpo"),
+    "head": Task(text="features", num_steps=300, batch_size=32, num_held_out=4096, first_lr=0.01),
     "reward": replace(_TUNING, post_training="reward"),
 }
 
@@ -112,6 +124,7 @@ def build_model(task: Task, seed: int) -> nn.Module:
         "num_hidden_layers": num_layers,
         "num_attention_heads": hidden_size // 32,
         "num_key_value_heads": hidden_size // 32,
+        "initializer_range": task.initial_std,
         "rms_norm_eps": 1e-6,
         "rope_parameters": {"rope_type": "default", "rope_theta": 10_000.0},
         "use_cache": False,
@@ -208,8 +221,20 @@ def _corpus_sequences(name: str, vocab_size: int) -> tuple[Tensor, Tensor]:
     return rows[num_held_out:], rows[:num_held_out]
 
 
+@cache
+def _features() -> list[Examples]:
+    """Return training and held-out examples that stand for a frozen model's output. Each class is a noisy point."""
+    generator = torch.Generator().manual_seed(0)
+    centers = _CLASS_SPREAD * torch.randn(NUM_CLASSES, NUM_FEATURES, generator=generator)
+    labels = torch.randint(NUM_CLASSES, (2 * _NUM_HELD_OUT,), generator=generator)
+    features = _FEATURE_SCALE * (centers[labels] + torch.randn(len(labels), NUM_FEATURES, generator=generator))
+    return list(zip(features.chunk(2), labels.chunk(2), strict=True))
+
+
 def dataset(task: Task) -> list[Examples]:
     """Return the training and held-out examples."""
+    if task.text == "features":
+        return _features()
     is_library = task.text.endswith(".py")
     parts = _library_sequences(task.text) if is_library else _corpus_sequences(task.text, task.vocab_size)
     return [(part[:, :-1], part[:, 1:]) for part in parts]

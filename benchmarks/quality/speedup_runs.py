@@ -161,7 +161,7 @@ def train_alone(recipe: Recipe, seed: int, after_step: Callable[[int, Learner], 
     return Outcome(learner.held_out_loss(), recipe.seconds)
 
 
-def start_run(job: Job, seed: int) -> VirtualRun:
+def start_run(job: Job, seed: int, record: Callable[..., object] = lambda kind, **fields: None) -> VirtualRun:
     """Return a run with the settings of the README's commands."""
     recipe = job.recipe
     learners = [make_learner(recipe, seed) for _ in range(job.num_machines)]
@@ -180,6 +180,7 @@ def start_run(job: Job, seed: int) -> VirtualRun:
         job.config,
         learners,
         speeds,
+        record,
         seed=seed,
         data=DataSpec("text", "sequential", recipe.num_steps * recipe.batch_size, recipe.batch_size, num_epochs=1),
         start_seconds=[job.periods(machine, seed)[0].begins_at for machine in machines],

@@ -1,0 +1,72 @@
+"""The results of the grid, and the JSON Lines file that stores them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+BASELINE = "baseline"  # the rule of a run without a syncer
+
+
+@dataclass(frozen=True)
+class Measures:
+    """What was measured in one run. Its ``loss`` is that of the final model on held-out data."""
+
+    loss: float
+    cpu_seconds: float
+    initial_score: float | None = None  # a post-training task's own measure
+    score: float | None = None
+    forgetting: float | None = None  # the rise in the loss on the pre-training text
+    base_digest: str | None = None  # of the model that was post-trained
+    seconds: float | None = None  # of virtual time, until the model was saved
+    bytes_moved: float | None = None  # at the size that the model stands for
+    num_failures: int | None = None
+    mean_interval: float | None = None  # steps between two merges of a fragment
+    damped_share: float | None = None  # of the merges
+
+
+@dataclass(frozen=True)
+class Record:
+    """One run of a cell. ``run`` describes its settings, so that a changed cell does not match old records."""
+
+    cell: str
+    seed: int
+    rule: str
+    run: str
+    measures: Measures
+    baseline: Measures | None = None
+
+    @property
+    def change(self) -> float:
+        """The change in the held-out loss, relative to the baseline's."""
+        return self.measures.loss / self.baseline.loss - 1
+
+    @property
+    def progress(self) -> float:
+        """The change in a post-training task's measure, relative to the baseline's."""
+        ours, theirs = (one.score - one.initial_score for one in (self.measures, self.baseline))
+        return ours / theirs
+
+
+class Results:
+    """Appends records to ``path``, and reads those of ``others`` too. Several processes can share a file."""
+
+    def __init__(self, path: Path, *others: Path) -> None:
+        self._paths = [Path(one) for one in (path, *others)]
+
+    def __iter__(self) -> Iterator[Record]:
+        for path in filter(Path.exists, self._paths):
+            for fields in map(json.loads, path.read_text().splitlines()):
+                measures = {name: Measures(**fields[name]) for name in ("measures", "baseline") if name in fields}
+                yield Record(**fields | measures)
+
+    def find(self, run: str, seed: int, rule: str) -> list[Record]:
+        """Return the records of a run, with the newest last."""
+        return [record for record in self if (record.run, record.seed, record.rule) == (run, seed, rule)]
+
+    def add(self, record: Record) -> None:
+        fields = asdict(record, dict_factory=lambda pairs: {name: value for name, value in pairs if value is not None})
+        with self._paths[0].open("a") as file:
+            file.write(json.dumps(fields) + "\n")
