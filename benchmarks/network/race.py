@@ -41,7 +41,7 @@ from race_scenario import BATCH_SECONDS, BATCHES_PER_STEP, LINKS, MACHINES, STAR
 from race_systems import ALONE, OURS, SYSTEMS, TUNING_SEED, Measure, share_of_recipe, tune, tune_recipe
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
-from source_stamp import files_used_by, package_files, source_stamp
+from runner.source_stamp import files_used_by, package_files, source_stamp
 
 SEED = 1
 NUM_STEPS, NUM_KILLS = 400, 5
@@ -51,7 +51,7 @@ NUM_SAMPLE_STEPS = 4
 def source_of(system: str) -> str:
     """Return the stamp of the code on which a system's results depend."""
     folder = Path(__file__).parent
-    files = [folder.parent / "quality" / "quality_tasks.py", *files_used_by(folder / "race_machine.py")]
+    files = [folder.parent / "quality" / "workloads" / "text.py", *files_used_by(folder / "race_machine.py")]
     if system == ALONE:
         return source_stamp(files)
     files += [folder / SYSTEMS[system].file, folder / "long_path.c", *files_used_by(folder / "race_runs.py")]

@@ -22,9 +22,9 @@ from torch import Tensor, nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
-from quality_tasks import TASKS, dataset
+from workloads.text import sequences
 
-TASK = TASKS["bpe"]
+VOCAB_SIZE = 4096
 BATCH_SIZE = 2
 BLOCKS_PER_STEP = BATCH_SIZE * BATCHES_PER_STEP
 _BACKWARD_SHARE = 2 / 3
@@ -50,14 +50,14 @@ class Retained(NamedTuple):
 @cache
 def load_blocks() -> tuple[Tensor, Tensor]:
     """Return training and held-out blocks of BPE tokens, from the English text of the quality benchmarks."""
-    (training, _), (held_out, _) = dataset(TASK)
-    return training[:_NUM_TRAINING_BLOCKS].contiguous(), held_out[:_NUM_HELD_OUT].contiguous()
+    training, held_out = sequences("english", VOCAB_SIZE)
+    return training[:_NUM_TRAINING_BLOCKS, :-1].contiguous(), held_out[:_NUM_HELD_OUT, :-1].contiguous()
 
 
 def make_model(seed: int) -> LlamaForCausalLM:
     torch.manual_seed(seed)
     config = LlamaConfig(
-        vocab_size=TASK.vocab_size, hidden_size=96, intermediate_size=512, num_hidden_layers=2, num_attention_heads=3,
+        vocab_size=VOCAB_SIZE, hidden_size=96, intermediate_size=512, num_hidden_layers=2, num_attention_heads=3,
         tie_word_embeddings=True, use_cache=False,
     )  # fmt: skip
     return LlamaForCausalLM(config)

@@ -14,8 +14,8 @@ from race_results import Result
 from race_scenario import FAST, LINKS, MACHINES, SLOW, STEP_SECONDS, VERY_SLOW, Entry, Settings
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
-from equal_quality import equivalent_share
-from hill_climb import hill_climb
+from runner.equal_quality import equivalent_share
+from runner.hill_climb import hill_climb
 
 Measure = Callable[[Entry], Result]
 

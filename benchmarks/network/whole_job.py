@@ -42,8 +42,8 @@ from hf_diloco.storage.tape import read_tape
 
 sys.path.append(str(Path(__file__).parents[1] / "quality"))
 
-from equal_quality import equivalent_share
-from source_stamp import package_files, source_stamp
+from runner.equal_quality import equivalent_share
+from runner.source_stamp import package_files, source_stamp
 
 SMALL_JOB = {
     "step_seconds": 1.0,

@@ -12,7 +12,9 @@ from typing import NamedTuple
 from torch import Tensor
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "quality"))
-from quality_tasks import TASKS, Examples, Learner, batches
+from workloads.data import Examples, batches
+from workloads.learner import Learner
+from workloads.tasks import TASKS
 
 LEARNING_RATE = 2e-3
 

@@ -19,9 +19,10 @@ from dataclasses import dataclass
 from functools import cache, partial
 
 import torch
-from quality_tasks import TASKS, dataset
 from torch import Tensor, nn
 from torch.nn import functional
+from workloads.data import dataset
+from workloads.tasks import TASKS
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment

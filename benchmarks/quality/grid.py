@@ -8,6 +8,8 @@ Each cell compares a fleet with one machine, or with data-parallel training. The
 every merge gets the share of a matrix that it would get at that size. A result is stored as soon as its run ends, under
 the release and the revision of the rule, so an interrupted command resumes. Choose a rule on the tuning seeds, and
 confirm it on the fresh ones. The exit code is 1 if a cell misses its target. Needs gcc and dict-gcide.
+
+The default group of cells is "rule". runner/cells.py defines all groups, and README.md gives their costs.
 """
 
 from __future__ import annotations
@@ -19,13 +21,8 @@ from collections.abc import Sequence
 from fnmatch import filter as matching
 from pathlib import Path
 
-from grid_cells import CELLS, GROUPS
-from grid_records import Results
-from grid_report import excess, newest, report
-from grid_runs import current_rule, measure
-from quality_runs import use_one_thread
+from quality_runs import CELLS, GROUPS, RESULTS, Results, current_rule, excess, measure, newest, report, use_one_thread
 
-RESULTS = Path(__file__).with_name("grid_results.jsonl")
 SEEDS = {"tuning": (42, 43, 44), "fresh": (201, 202, 203)}
 
 
@@ -48,7 +45,7 @@ def run_missing(cells: Sequence[str], seeds: Sequence[int], results: Results, ru
             if not newest(results, cell, rule, [seed]):
                 record = measure(cell, seed, results, rule)
                 results.add(record)
-                print(f"{cell}, seed {seed}: {record.change:+.2%}, {record.measures}", file=sys.stderr, flush=True)
+                print(f"{cell}, seed {seed}: the loss changes by {record.change:+.2%}", file=sys.stderr, flush=True)
 
 
 def _seeds(word: str) -> Sequence[int]:

@@ -89,7 +89,7 @@ class Fleet:
     ) -> None:
         self.syncer_cpu_seconds = 0.0  # These two leave out the syncer's RPC processes.
         self.syncer_peak_bytes = 0
-        self._script = Path(__file__).resolve().with_name(script)
+        self._script = Path(__file__).resolve().parent / "scripts" / script
         self._directory = directory
         self._arguments = arguments
         self._batch_seconds = batch_seconds

@@ -2,7 +2,7 @@
 
 The speedup at equal quality is the time that one machine needs for the run's held-out loss, with a whole schedule on as
 much of the data as that takes, divided by the run's time from the start until the model is written. It never credits
-more than the whole recipe. The small models of quality.py stand for 1 B parameters on accelerators, or for an adapter
+more than the whole recipe. The small models of workloads/ stand for 1 B parameters on accelerators, or for an adapter
 of such a model. A step of the recipe takes 3 s, including 66 ms for the optimizer, or 10 ms with an adapter.
 
 A fleet pre-trains with steps of 60 s, on machines that fail or differ. Its efficiency at equal quality divides the same
@@ -27,16 +27,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from failures import Failures
-from quality_results import SEARCH_SEED, markdown, update_page
-from quality_runs import use_one_thread
-from speedup_results import Record, Runs
-from speedup_runs import Job, Recipe
+from runner.failures import Failures
+from runner.recipe_runs import Job, Recipe
+from runner.speedup_records import Record, Runs
+from runner.tables import markdown, update_page
+from runner.virtual import use_one_thread
 
 PAGE = Path(__file__).parents[2] / "docs" / "benchmarks.md"
 README = PAGE.parents[1] / "README.md"
 RESULTS = Path(__file__).with_name("speedup_results.jsonl")
-FIRST_SEED = 101
+SEARCH_SEED, FIRST_SEED = 0, 101
 # Each has the best rate for one machine.
 RECIPES = {
     "SFT": Recipe("sft", 0.004),

@@ -20,11 +20,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import torch
-import trl_script
+from scripts import trl_script
+from scripts.trl_script import GENERATED_LENGTH, PROMPT_LENGTH, TEXT, examples, reward
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
-from trl_script import GENERATED_LENGTH, PROMPT_LENGTH, TEXT, examples, reward
 
 METHODS = ("sft", "dpo", "grpo")
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "USE_HUB_KERNELS": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}

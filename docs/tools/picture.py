@@ -1,6 +1,6 @@
 """Draw the manual's pictures from stored results: `python docs/tools/picture.py`. Needs matplotlib.
 
-docs/race.svg shows benchmarks/network/race.py, and docs/larger-model.svg shows benchmarks/quality/larger_model.py.
+docs/race.svg shows benchmarks/network/race.py, and docs/larger-model.svg shows two cells of benchmarks/quality/grid.py.
 """
 
 import sys
@@ -13,16 +13,17 @@ DOCS = Path(__file__).parents[1]
 sys.path.insert(0, str(DOCS.parent / "benchmarks" / "network"))
 sys.path.insert(0, str(DOCS.parent / "benchmarks" / "quality"))
 
-import larger_model  # noqa: E402
 from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
+from runner.published import ALONE, LARGER_FLEETS, record_of  # noqa: E402
+from runner.records import Measures  # noqa: E402
 
 TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms, no kills"}
 # These colors are readable on light and dark pages.
 TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
-CURVE_COLORS = {"alone": "#768390", "spot": "#14b8a6", "home": "#f59e0b"}
+CURVE_COLORS = ("#768390", "#14b8a6", "#f59e0b")  # for one machine, and then the fleets
 MAX_PERCENT = 105
 SHOWN_LOSSES = (2.7, 4.25)  # The first losses are left out, so that the final ones can be told apart.
 
@@ -68,30 +69,31 @@ def draw_race(results: list[Result]) -> plt.Figure:
     return figure
 
 
-def draw_equal_loss(axis: plt.Axes, fleet: larger_model.Record, alone: larger_model.Record, color: str) -> None:
+def draw_equal_loss(axis: plt.Axes, fleet: Measures, alone: Measures, color: str) -> None:
     """Connect the end of a fleet's run with the point at which one machine has the same loss, or else ends."""
-    loss = fleet.outcome.loss
-    hours, hours_alone = fleet.outcome.seconds / 3600, alone.seconds_until(loss) / 3600
-    style = ":o" if loss >= alone.outcome.loss else ":"
+    loss = fleet.loss
+    hours, hours_alone = fleet.seconds / 3600, alone.seconds_until(loss) / 3600
+    style = ":o" if loss >= alone.loss else ":"
     axis.plot([hours, hours_alone], [loss, loss], style, markevery=[-1], markersize=5, fillstyle="none", color=color)
-    text = f"{'same' if loss >= alone.outcome.loss else 'lower'} loss, {hours_alone / hours:.1f} times as fast"
+    text = f"{'same' if loss >= alone.loss else 'lower'} loss, {hours_alone / hours:.1f} times as fast"
     middle = (hours + hours_alone) / 2, loss
     axis.annotate(text, middle, xytext=(0, -11), textcoords="offset points", ha="center", color=color, fontsize=9)
 
 
-def draw_curves(records: dict[str, larger_model.Record]) -> plt.Figure:
+def draw_curves() -> plt.Figure:
     """Return a figure with the held-out loss of the larger model's runs. A dot marks the saved model."""
     figure, axis = plt.subplots(figsize=(7.5, 4), layout="constrained")
-    for name, record in records.items():
-        outcome = record.outcome
-        seconds, losses = zip(*record.curve, (outcome.seconds, outcome.loss), strict=True)
+    alone = record_of("larger-home").baseline
+    runs = {ALONE: alone} | {name: record_of(cell).measures for cell, name in LARGER_FLEETS.items()}
+    for (name, run), color in zip(runs.items(), CURVE_COLORS, strict=True):
+        seconds, losses = zip(*run.curve, (run.seconds, run.loss), strict=True)
         hours = [one / 3600 for one in seconds]
-        label = f"{larger_model.LABELS[name]}: {outcome.loss:.3f}"
-        if outcome.num_failures:
-            label += f" ({outcome.num_failures} crashes)"
-        axis.plot(hours, losses, "-o", markevery=[-1], markersize=5, color=CURVE_COLORS[name], label=label)
-        if name in larger_model.FLEETS:
-            draw_equal_loss(axis, record, records["alone"], CURVE_COLORS[name])
+        label = f"{name}: {run.loss:.3f}"
+        if run.num_failures:
+            label += f" ({run.num_failures} crashes)"
+        axis.plot(hours, losses, "-o", markevery=[-1], markersize=5, color=color, label=label)
+        if run is not alone:
+            draw_equal_loss(axis, run, alone, color)
     axis.set(xlim=(0, None), ylim=SHOWN_LOSSES, xlabel="Simulated hours", ylabel="Held-out loss (lower is better)")
     axis.spines[["top", "right"]].set_visible(False)
     axis.legend(title="Final loss after the same tokens", alignment="left", frameon=False)
@@ -105,7 +107,7 @@ def main() -> None:
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race"})
     figures = {
         "race.svg": draw_race(race(parse_options([]), stored_run)),
-        "larger-model.svg": draw_curves(larger_model.stored_runs(larger_model.Records(larger_model.RESULTS))),
+        "larger-model.svg": draw_curves(),
     }
     for name, figure in figures.items():
         figure.savefig(DOCS / name, transparent=True, metadata={"Date": None, "Creator": None})

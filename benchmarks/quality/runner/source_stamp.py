@@ -31,8 +31,8 @@ def package_files() -> list[Path]:
     return list(PACKAGE.rglob("*.py"))
 
 
-def files_used_by(script: Path) -> set[Path]:
-    """Return a script, and what it imports directly or indirectly from its own folder and from the package."""
+def files_used_by(script: Path, folder: Path | None = None) -> set[Path]:
+    """Return a script, and what it imports directly or indirectly from the package and ``folder``, or else its own."""
     found: set[Path] = set()
     pending = [script]
     while pending:
@@ -41,7 +41,7 @@ def files_used_by(script: Path) -> set[Path]:
             continue
         found.add(path)
         for name in _imported_names(_tree(path)):
-            root = PACKAGE.parent if name.partition(".")[0] == PACKAGE.name else script.parent
+            root = PACKAGE.parent if name.partition(".")[0] == PACKAGE.name else folder or script.parent
             module = root.joinpath(*name.split("."))
             pending += [module.with_suffix(".py"), module / "__init__.py"]
     return found

@@ -1,4 +1,4 @@
-"""Generates from a seed when the machines of a fleet are up, for speedup.py."""
+"""Generates from a seed when the machines of a fleet are up."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from transformers import Trainer, TrainerCallback
 
 from hf_diloco import DiLoCoCallback
 
-sys.path.append(str(Path(__file__).parents[2] / "examples"))
+sys.path.append(str(Path(__file__).parents[3] / "examples"))
 import pretrain_stream
 
 

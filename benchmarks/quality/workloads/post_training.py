@@ -5,15 +5,16 @@ They use the losses of TRL without its trainers, so that a step takes millisecon
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 import torch
-from quality_tasks import NUM_CLASSES, NUM_FEATURES, TASKS, Examples, Learner, Task, build_model, held_out
-from small_llama import SmallLlama
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
+
+from workloads.data import NUM_CLASSES, NUM_FEATURES, held_out
+from workloads.learner import Learner, TorchLearner, build_model
+from workloads.small_llama import SmallLlama
+from workloads.tasks import TASKS
 
 _PROMPT_LENGTH = 8
 _VOWELS = torch.tensor(list(b"aeiou"))
@@ -22,10 +23,8 @@ _VOWELS = torch.tensor(list(b"aeiou"))
 class FineTuning(Learner):
     """Supervised fine-tuning of all weights."""
 
-    measure = "loss"
-
-    def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, **options: Any) -> None:
-        super().__init__(task, data, seed=seed, **options)
+    def _build(self, seed: int) -> None:
+        super()._build(seed)
         torch.manual_seed(seed)
         self.prepare()
 
@@ -33,12 +32,10 @@ class FineTuning(Learner):
         """Add what the method needs to the pre-trained model."""
 
     def score(self) -> float:
-        """Return the method's ``measure`` on held-out data."""
         return self.held_out_loss()
 
     def pretraining_loss(self) -> float:
-        """Return the held-out loss on the text that the model was pre-trained on."""
-        return self._llama.loss(*held_out(replace(self._task, text=TASKS[self._task.base].text)))
+        return self._llama.loss(*held_out(replace(self._task, text=TASKS["base"].text)))
 
 
 class Lora(FineTuning):
@@ -107,9 +104,8 @@ class _Pairwise(FineTuning):
 
 
 class Dpo(_Pairwise):
-    """Direct preference optimization."""
+    """Direct preference optimization. Its score is the reward margin."""
 
-    measure = "reward margin"
     BETA = 0.1
 
     def prepare(self) -> None:
@@ -161,7 +157,6 @@ class RewardModel(_Pairwise):
 class Grpo(FineTuning):
     """On-policy GRPO. A completion is one character, which is rewarded if it repeats the last one of the prompt."""
 
-    measure = "reward"
     NUM_GENERATIONS = 8
     PROMPT_ENDS = slice(_PROMPT_LENGTH - 1, None, _PROMPT_LENGTH)  # a sequence holds four prompts
 
@@ -189,25 +184,13 @@ class Grpo(FineTuning):
         return 1 - self.score()
 
 
-class NewHead(Learner):
+class NewHead(TorchLearner):
     """Trains only a new classifier head, on the features of a frozen model."""
 
-    def __init__(self, task: Task, data: Iterator[Examples], *, seed: int, **options: Any) -> None:
-        super().__init__(task, data, seed=seed, **options)
-        torch.manual_seed(seed)
-        self.model = torch.nn.Linear(NUM_FEATURES, NUM_CLASSES)
-        torch.nn.init.normal_(self.model.weight, std=task.initial_std)
-        self.weights = dict(self.model.named_parameters(prefix="classifier"))
-        self._optimizers = [torch.optim.AdamW(self.weights.values(), fused=True)]
+    def create_model(self) -> nn.Module:
+        head = nn.Linear(NUM_FEATURES, NUM_CLASSES)
+        nn.init.normal_(head.weight, std=self._task.initial_std)
+        return nn.ModuleDict({"classifier": head})
 
-    def backward(self, inputs: Tensor, targets: Tensor) -> None:
-        self._optimizers[0].zero_grad()
-        functional.cross_entropy(self.model(inputs), targets).backward()
-
-    @torch.no_grad()
-    def held_out_loss(self) -> float:
-        features, labels = held_out(self._task)
-        return float(functional.cross_entropy(self.model(features), labels))
-
-
-METHODS = {"sft": FineTuning, "lora": Lora, "dpo": Dpo, "lora_dpo": LoraDpo, "grpo": Grpo, "reward": RewardModel}
+    def batch_loss(self, inputs: Tensor, targets: Tensor) -> Tensor:
+        return functional.cross_entropy(self.model.classifier(inputs), targets)

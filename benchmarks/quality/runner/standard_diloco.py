@@ -1,9 +1,9 @@
-"""Standard DiLoCo (arXiv 2311.08105) as a plain loop, for the table of algorithms in quality.py."""
+"""Standard DiLoCo (arXiv 2311.08105) as a plain loop, for the comparison of algorithms."""
 
 from __future__ import annotations
 
 import torch
-from quality_tasks import Learner
+from workloads.learner import Learner
 
 from hf_diloco.core.settings import SyncerConfig
 

@@ -6,10 +6,9 @@ import math
 import statistics
 from collections.abc import Iterable, Sequence
 
-from grid_cells import CELLS, Target
-from grid_records import Record
-from quality_results import markdown
-from speedup_results import name_of
+from runner.cells import CELLS, Target
+from runner.records import Record, name_of
+from runner.tables import markdown
 
 
 def newest(records: Iterable[Record], cell: str, rule: str, seeds: Sequence[int]) -> list[Record]:
@@ -44,6 +43,7 @@ def report(records: Iterable[Record], cells: Sequence[str], rules: Sequence[str]
                 "Verdict": "missed" if excess(cell, first) > 0 else "",
                 "Seeds": ", ".join(str(len(found[cell][rule])) for rule in rules),
                 "Interval": _mean(first, "mean_interval", "{:.0f}"),
+                "GB": _mean(first, "bytes_moved", "{:,.0f}", unit=1e9),
                 "Damped": _mean(first, "damped_share", "{:.0%}"),
                 "CPU seconds": _mean(first, "cpu_seconds", "{:.0f}"),
             }
@@ -65,6 +65,8 @@ def _figures(records: Sequence[Record]) -> str:
     if records[0].measures.score is None:
         return _with_spread([100 * record.change for record in records], "{:+.1f} %", "{:.1f}")
     progress = _with_spread([record.progress for record in records], "{:.2f}", "{:.2f}")
+    if records[0].measures.forgetting is None:
+        return f"progress {progress}"
     forgetting = _with_spread([record.measures.forgetting for record in records], "{:.2f}", "{:.2f}")
     baseline = statistics.fmean(record.baseline.forgetting for record in records)
     return f"progress {progress}, forgets {forgetting} against {baseline:.2f}"
@@ -76,6 +78,6 @@ def _with_spread(values: Sequence[float], mean_format: str, spread_format: str) 
     return f"{mean} ({spread_format.format(max(values) - min(values))})" if len(values) > 1 else mean
 
 
-def _mean(records: Sequence[Record], name: str, form: str) -> str:
+def _mean(records: Sequence[Record], name: str, form: str, unit: float = 1) -> str:
     values = [getattr(record.measures, name) for record in records]
-    return form.format(statistics.fmean(values)) if values and None not in values else ""
+    return form.format(statistics.fmean(values) / unit) if values and None not in values else ""

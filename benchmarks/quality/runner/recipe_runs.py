@@ -1,4 +1,4 @@
-"""Trains a one-machine recipe on one or several machines in virtual time, for speedup.py."""
+"""Trains a one-machine recipe on one or several machines in virtual time."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from itertools import pairwise
 from typing import NamedTuple
 
 import torch
-from failures import Failures, Period
-from family_models import LARGER_LLAMA, LARGER_NEOX, FamilyLearner, chains, long_sequences
-from post_training import METHODS
-from quality_runs import Setup
-from quality_tasks import TASKS, Examples, Learner, dataset, held_out
+from workloads.data import Examples, chains, dataset, held_out, long_sequences
+from workloads.families import LONG_CONTEXT_FAMILIES, FamilyLearner
+from workloads.learner import Learner
+from workloads.methods import METHODS, real_size
+from workloads.tasks import TASKS
 
 from hf_diloco import SyncerConfig
-from hf_diloco.core.settings import config_from_stored, config_to_dict
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
 from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from runner.failures import Failures, Period
+from runner.virtual import load_global_model
 
 BATCH_SIZE = 8
 STEP_SECONDS = 3.0
@@ -31,8 +32,6 @@ LINKS = {
     "fast": Speed(**_STEP, link_seconds=0.01, bytes_per_second=10e9 / 8),
     "regions": Speed(**_STEP, link_seconds=0.02, bytes_per_second=200e6 / 8),
     "home": Speed(**_STEP, link_seconds=0.02, bytes_per_second=100e6 / 8, upload_bytes_per_second=20e6 / 8),
-    # An update in bf16 takes as long here as one in int2 does at home.
-    "home for bf16": Speed(**_STEP, link_seconds=0.02, bytes_per_second=375e6 / 8, upload_bytes_per_second=142e6 / 8),
 }
 # Failures are generated for this many times the time of one machine.
 _HORIZON = 10
@@ -40,16 +39,15 @@ _HORIZON = 10
 
 @dataclass(frozen=True)
 class Recipe:
-    """What a script trains on one machine: one epoch, with a warm-up of 5 % and a linear decay."""
+    """What a script trains on one machine: one epoch of a task, with its schedule."""
 
     task: str
     lr: float
     num_steps: int = 800
     uses_sgd: bool = False
     batch_size: int = BATCH_SIZE
-    # A model of family_models.py replaces the task's. Only such a model can have another warm-up, or read chains.
-    family: str | None = None
-    warmup_share: float = 0.05
+    family: str | None = None  # A model of workloads/families.py replaces the task's. Only that can read chains.
+    warmup_share: float | None = None  # It replaces the task's.
     reads_chains: bool = False
 
     @property
@@ -73,17 +71,15 @@ class Job:
     wire_format: str = "auto"
     num_fragments: int | str = "auto"
     preset: str | None = None
-    revision: int | None = None  # With 1, the run has the arithmetic of release 0.10, and with 2 that of 0.11.
 
     @property
     def config(self) -> SyncerConfig:
-        config = SyncerConfig(
+        return SyncerConfig(
             recipe_learners=1 if self.uses_option else None,
             num_fragments=self.num_fragments,
             wire_format=self.wire_format,
             preset=self.preset,
         )
-        return config_from_stored(config_to_dict(config) | {"revision": self.revision}) if self.revision else config
 
     @property
     def seconds_alone(self) -> float:
@@ -125,9 +121,11 @@ class SgdLearner(Learner):
 def make_learner(recipe: Recipe, seed: int) -> Learner:
     """Return a learner whose next step trains on the examples at its ``positions``."""
     task = replace(TASKS[recipe.task], num_steps=recipe.num_steps, num_held_out=1024)
+    if recipe.warmup_share is not None:
+        task = replace(task, warmup_share=recipe.warmup_share)
     if recipe.reads_chains:
         training, evaluation = chains(task.vocab_size)
-    elif recipe.family in (LARGER_LLAMA, LARGER_NEOX):
+    elif recipe.family in LONG_CONTEXT_FAMILIES:
         training, evaluation = long_sequences(task)
     else:
         training, evaluation = dataset(task)[0], held_out(task)
@@ -140,12 +138,10 @@ def make_learner(recipe: Recipe, seed: int) -> Learner:
             yield inputs[rows], targets[rows]
 
     if recipe.family:
-        learner = FamilyLearner(
-            task, batches(), evaluation, family=recipe.family, seed=seed, lr=recipe.lr, warmup_share=recipe.warmup_share
-        )
+        learner = FamilyLearner(task, batches(), evaluation, family=recipe.family, seed=seed, lr=recipe.lr)
     else:
-        kind = SgdLearner if recipe.uses_sgd else METHODS.get(task.post_training, Learner)
-        learner = kind(task, batches(), seed=seed, lr=recipe.lr, muon=task.muon)
+        kind = SgdLearner if recipe.uses_sgd else METHODS[task.post_training]
+        learner = kind(task, batches(), seed=seed, lr=recipe.lr)
     learner.positions = []
     return learner
 
@@ -169,7 +165,7 @@ def start_run(job: Job, seed: int, record: Callable[..., object] = lambda kind, 
         learner.step_spec = StepSpec(recipe.batch_size, job.accumulation, is_scalable=not recipe.uses_sgd)
         if job.failures and job.failures.keeps_optimizer:
             learner.forget = lambda: None
-    size = Setup(recipe.task).size
+    size = real_size(TASKS[recipe.task])
     optimizer_seconds = _OPTIMIZER_LAUNCH_SECONDS + size.num_parameters * _OPTIMIZER_SECONDS_PER_PARAMETER
     machines = range(job.num_machines)
     speeds = [
@@ -194,17 +190,11 @@ def start_run(job: Job, seed: int, record: Callable[..., object] = lambda kind, 
     return run
 
 
-def global_model(run: VirtualRun, recipe: Recipe) -> Learner:
-    """Return a learner that holds the syncer's model."""
-    judge = make_learner(recipe, run.seed)
-    for name, value in run.state.tensors().items():
-        judge.weights[name].data.copy_(value)
-    return judge
-
-
 def global_loss(run: VirtualRun, recipe: Recipe) -> float:
     """Return the held-out loss of the syncer's model."""
-    return global_model(run, recipe).held_out_loss()
+    judge = make_learner(recipe, run.seed)
+    load_global_model(run, judge)
+    return judge.held_out_loss()
 
 
 def _train_ideally(job: Job, seed: int) -> Outcome:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import gc
 import json
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from equal_quality import equivalent_share
-from quality_results import training_stamp
-from quality_tasks import TASKS, base_digest
-from speedup_runs import Job, Outcome, Recipe, train_alone, train_together
+from workloads.methods import base_digest
+from workloads.tasks import TASKS
 
 import hf_diloco
+from runner.equal_quality import equivalent_share
+from runner.recipe_runs import Job, Outcome, Recipe, train_alone, train_together
+from runner.records import name_of
+from runner.source_stamp import files_used_by, source_stamp
 
 
 class Record(NamedTuple):
@@ -38,13 +41,16 @@ class Record(NamedTuple):
     outcome: Outcome
 
 
-def name_of(value: Any) -> str:
-    """Describe a job or a recipe without its defaults, so that a new field does not rename the stored runs."""
-    if not is_dataclass(value):
-        return repr(value)
-    given = [field.name for field in fields(value) if getattr(value, field.name) != field.default]
-    arguments = ", ".join(f"{name}={name_of(getattr(value, name))}" for name in given)
-    return f"{type(value).__name__}({arguments})"
+@cache
+def training_stamp(*, is_baseline: bool) -> str:
+    """Return the stamp of the code that trains a run. A baseline does not depend on the simulator."""
+    runner = Path(__file__).parent
+    folder = runner.parent
+    files = {runner / "recipe_runs.py", *folder.glob("workloads/*.py"), folder / "workloads" / "small_llama.c"}
+    files |= files_used_by(folder / "workloads" / "learner.py", folder)
+    if not is_baseline:
+        files |= {runner / "equal_quality.py", *files_used_by(runner / "recipe_runs.py", folder)}
+    return source_stamp(files)
 
 
 class Runs:
@@ -64,7 +70,7 @@ class Runs:
         """Return the record of this checkout's code and base model. A new one replaces the stale ones of all seeds."""
         is_alone = isinstance(run, Recipe)
         recipe = run if is_alone else run.recipe
-        origin = training_stamp("speedup_runs.py", is_baseline=is_alone), base_digest(TASKS[recipe.task])
+        origin = training_stamp(is_baseline=is_alone), base_digest(TASKS[recipe.task])
         record = self.stored(run).get(seed)
         if record is not None and (record.source, record.base) == origin:
             return record

@@ -1,0 +1,1 @@
+"""The models, data and training steps of the quality benchmarks."""
