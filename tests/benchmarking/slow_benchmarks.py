@@ -2,7 +2,6 @@
 
 import math
 import re
-import shutil
 
 import pytest
 from support.benchmark_runs import BENCHMARKS, figures, run_benchmark
@@ -47,43 +46,16 @@ def test_faulty_learner_benchmark_runs(tmp_path):
     assert figures(output, "^equal learners: loss #, # updates merged")[1] > 50
 
 
-def test_families_benchmark_runs(tmp_path):
-    output = run_benchmark("families.py --only 'Tiny OPT' --results new.jsonl", tmp_path)
-    without, divided = (figures(output, rf"learners, {name} \| # %")[0] for name in ("no acc.*", "an acc.* of 3"))
-    assert divided < 5 < without
+def test_grid_shows_what_a_short_recipe_loses_without_accumulation(tmp_path):
+    output = run_benchmark("grid.py --cells short --seeds 41 --results new.jsonl", tmp_path)
+    without, divided = (figures(output, rf"short-{name}-accumulation \| \| # %")[0] for name in ("without", "with"))
+    assert divided < without / 2
 
 
-def test_larger_model_benchmark_trains_a_fleet(tmp_path):
-    shutil.copy(BENCHMARKS / "quality" / "larger_model_results.jsonl", tmp_path / "tuned.jsonl")
-    output = run_benchmark("larger_model.py --again spot --steps 12 --results tuned.jsonl", tmp_path)
-    loss, _, gigabytes = figures(output, "^spot: loss #, # s, # GB")
-    assert loss < math.log(4096) - 0.5
-    assert gigabytes >= 2  # Four learners each transfer the model at least twice, in at least two bits.
-
-
-def test_copying_benchmark_splits_the_loss(tmp_path):
-    shutil.copy(BENCHMARKS / "quality" / "larger_model_results.jsonl", tmp_path / "tuned.jsonl")
-    output = run_benchmark("copying.py alone --steps 4 --results tuned.jsonl", tmp_path)
-    loss, copied, others, share = figures(output, "^step 4: all #, copied #, others #, share copied #")
-    assert 0 < share < 1
-    assert share * copied + (1 - share) * others == pytest.approx(loss, abs=0.01)
-
-
-def test_second_model_benchmark_prints_the_table_of_the_manual(tmp_path):
-    lines = run_benchmark("second_model.py", tmp_path).splitlines()
-    assert lines[-1].startswith("| Four homes")
-    assert lines[-1] in (BENCHMARKS.parent / "docs" / "quality.md").read_text("utf-8")
-
-
-def test_damping_lowers_the_loss_of_pretraining(tmp_path):
-    output = run_benchmark("damped_workloads.py --only Pre-training --seeds 1 --results new.jsonl", tmp_path)
-    undamped, default = figures(output, r"% \| # \(0.000\) \| #")
-    assert default < undamped
-
-
-def test_more_fragments_help_on_slow_links(tmp_path):
-    output = run_benchmark("few_fragments.py --seeds 1", tmp_path)
-    assert figures(output, "^short, 4 fragments: loss #") < figures(output, "^short, 1 fragments: loss #")
+def test_grid_fine_tunes_a_hub_model(tmp_path, hub_environment):
+    command = "grid.py --cells minilm --results new.jsonl"
+    output = run_benchmark(command, tmp_path, environment=hub_environment, may_miss_target=True)
+    assert figures(output, "progress #")[0] > 0.5
 
 
 def test_whitening_takes_less_than_twice_its_products(tmp_path):
@@ -94,11 +66,6 @@ def test_whitening_takes_less_than_twice_its_products(tmp_path):
 def test_replacements_benchmark_meets_its_target(tmp_path):
     output = run_benchmark("replacements.py", tmp_path)
     assert 0 < figures(output, "with kills: loss #")[0] <= 1.01 * figures(output, "without kills: loss #")[0]
-
-
-def test_wire_formats_benchmark_shows_a_third_of_the_traffic(tmp_path):
-    output = run_benchmark("wire_formats.py fast --only Classifier --seeds 1", tmp_path)
-    assert 0 < figures(output, "now: # GB")[0] <= 0.36 * figures(output, "0.10: # GB")[0]
 
 
 def test_real_traffic_benchmark_uploads_less_than_bf16(tmp_path, hub_environment):
@@ -173,13 +140,6 @@ def test_router_bias_benchmark_runs(tmp_path):
         assert largest_bias > 0
 
 
-def test_hub_models_benchmark_runs(tmp_path, hub_environment):
-    command = "hub_models.py --only lora --steps 4"
-    output = run_benchmark(command, tmp_path, environment=hub_environment, may_miss_target=True)
-    initial, final = figures(output, "lora: from # to #,")
-    assert final < initial
-
-
 def test_device_memory_benchmark_runs(tmp_path):
     emulator = str(BENCHMARKS.parent / "tests" / "cuda_emulator")
     output = run_benchmark("device_memory.py --millions 200", tmp_path, python_options=emulator, may_miss_target=True)
@@ -214,10 +174,6 @@ def test_whole_job_benchmark_runs(tmp_path):
 def test_whole_job_benchmark_times_ddp(tmp_path):
     output = run_benchmark("whole_job.py new cloud --steps 60 --upload-steps 5 --ddp", tmp_path)
     assert min(figures(output, "steps of # and # s")) > 5
-
-
-def test_long_apart_benchmark_runs(tmp_path):
-    assert re.search(r"\| \d\.\d{3} \|", run_benchmark("long_apart.py", tmp_path))
 
 
 def test_message_costs_about_the_same_with_many_learners(tmp_path):

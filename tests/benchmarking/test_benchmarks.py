@@ -20,15 +20,13 @@ def test_every_benchmark_is_indexed_and_tested():
     commands = {BENCHMARKS / name for name in re.findall(r"\]\((\w+/\w+\.py)\)", index)}
     tested = scripts_run_by("test_benchmarks.py") | scripts_run_by("slow_benchmarks.py")
     assert {path.name for path in commands} - tested == set()
-    for part in set(BENCHMARKS.rglob("*.py")) - commands:
+    for part in set(BENCHMARKS.rglob("[!_]*.py")) - commands:
         sources = [path.read_text(encoding="utf-8") for path in BENCHMARKS.rglob("*.py") if path != part]
-        use = rf'(from|import) {part.stem}\b|"{part.name}"'
+        use = rf'(from|import) (\w+\.)?{part.stem}\b|"{part.name}"'
         assert any(re.search(use, source) for source in sources), f"{part.name} is neither in the index nor used"
 
 
-@pytest.mark.parametrize(
-    "script", sorted({*scripts_run_by("slow_benchmarks.py"), "quality.py", "regimes.py", "speedup.py"})
-)
+@pytest.mark.parametrize("script", sorted({*scripts_run_by("slow_benchmarks.py"), "speedup.py"}))
 def test_slow_benchmark_prints_help(script, tmp_path):
     assert f"usage: {script}" in run_benchmark(f"{script} --help", tmp_path)
 

@@ -10,61 +10,63 @@ import pytest
 import torch
 from support.benchmark_runs import BENCHMARKS
 
+from hf_diloco.algorithm import orthogonalize
+from hf_diloco.core.fragments import FragmentLayout
+
 pytestmark = pytest.mark.fast
 
 NUM_STEPS, TOKENS_PER_STEP = 32, 64
 
 
 @pytest.fixture
-def tasks(monkeypatch, tmp_path_factory):
+def load(monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS / "quality")
-    module = importlib.import_module("quality_tasks")
-    monkeypatch.setattr(module, "CACHE", tmp_path_factory.getbasetemp() / "quality")
-    for name, task in module.TASKS.items():
-        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64, text="_t*.py")
-        monkeypatch.setitem(module.TASKS, name, tiny)
-    return module
+    return importlib.import_module
 
 
 @pytest.fixture
-def quality(tasks, monkeypatch):
-    monkeypatch.setattr("quality_results.training_stamp", lambda _, is_baseline: "first")
-    return importlib.import_module("quality")
+def tasks(load, monkeypatch, tmp_path_factory):
+    """Shrink all tasks."""
+    monkeypatch.setattr("workloads.text.CACHE", tmp_path_factory.getbasetemp() / "quality")
+    tasks = load("workloads.tasks").TASKS
+    for name, task in tasks.items():
+        tiny = replace(task, llama=(1, 32, 32), num_steps=NUM_STEPS, batch_size=2, num_held_out=64)
+        monkeypatch.setitem(tasks, name, tiny if task.text == "features" else replace(tiny, text="_t*.py"))
+    return tasks
+
+
+@pytest.fixture
+def quality(load, tasks):
+    return load("quality_runs")
 
 
 def train(quality, task="adamw", **options):
     # A model of this size has one fragment, and a learner joins within a step.
-    setup = quality.Setup(task, num_parameters=10**6, **options)
-    return importlib.import_module("quality_runs").train(setup, 4e-3, 0)
+    return quality.train(quality.Setup(task, num_parameters=10**6, **options), 4e-3, 0)
 
 
 def read(page):
     return (BENCHMARKS.parent / page).read_text("utf-8")
 
 
-def test_docs_match_the_recorded_results(quality):
-    larger = importlib.import_module("larger_model")
-    tables = quality.tables(quality.Results(quality.RESULTS)) | importlib.import_module("families").stored_tables()
-    tables["larger_model"] = larger.table(larger.stored_runs(larger.Records(larger.RESULTS)))
-    second = importlib.import_module("second_model")
-    tables["second_model"] = second.stored_table(larger.Records(second.RESULTS))
+def test_docs_match_the_recorded_results(load):
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read("docs/quality.md")))
-    assert shown == {name: f"{table}\n" for name, table in tables.items()}
+    assert shown == {name: f"{table}\n" for name, table in load("runner.published").tables().items()}
 
 
-def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(quality):
-    larger = importlib.import_module("larger_model")
-    records = larger.stored_runs(larger.Records(larger.RESULTS))
-    losses = {name: records[name].outcome.loss for name in larger.LABELS}
-    for name, label in larger.LABELS.items():
-        assert f"{label}: {losses[name]:.3f}" in read("docs/larger-model.svg")
-    for name in larger.FLEETS:
-        change = 100 * (losses[name] / losses["alone"] - 1)
+def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(load):
+    published = load("runner.published")
+    for cell, label in published.LARGER_FLEETS.items():
+        record = published.record_of(cell)
+        fleet, alone, change = record.measures, record.baseline, 100 * record.change
+        assert f"{published.ALONE}: {alone.loss:.3f}" in read("docs/larger-model.svg")
+        assert f"{label}: {fleet.loss:.3f}" in read("docs/larger-model.svg")
         assert f"{abs(change):.1f} % {'higher' if change > 0 else 'lower'}" in read("README.md")
-        speedup = records["alone"].seconds_until(losses[name]) / records[name].outcome.seconds
+        speedup = alone.seconds_until(fleet.loss) / fleet.seconds
         assert f"a speedup of {'at most ' if change > 0 else ''}{speedup:.1f}." in read("README.md")
         assert f"{speedup:.1f} times as fast" in read("docs/larger-model.svg")
-    assert f"{100 * math.expm1(losses['home'] - losses['alone']):.0f} % in perplexity" in read("README.md")
+    home = published.record_of("larger-home")
+    assert f"{100 * math.expm1(home.measures.loss - home.baseline.loss):.0f} % in perplexity" in read("README.md")
 
 
 def test_manual_shows_the_stored_result_of_the_whole_job():
@@ -86,15 +88,26 @@ def test_standard_diloco_reduces_to_plain_training_with_one_learner(quality):
     assert (ours.loss, ours.num_tokens) == pytest.approx((plain.loss, plain.num_tokens), abs=1e-4)
 
 
-def test_every_family_learns(tasks):
-    runs = importlib.import_module("speedup_runs")
-    for family in importlib.import_module("families").FAMILIES:
+def test_every_family_learns(load, tasks):
+    runs = load("runner.recipe_runs")
+    for family in load("workloads.families").FAMILIES:
         learner = runs.make_learner(runs.Recipe("adamw", 0.006, family=family), seed=0)
-        batch = tasks.held_out(replace(tasks.TASKS["adamw"], num_held_out=8))
+        batch = load("workloads.data").held_out(replace(tasks["adamw"], num_held_out=8))
         learner.positions = list(range(8))
         for _ in range(4):
             learner.end_step()
-        assert learner._loss(*batch) < 0.95 * math.log(128), family
+        assert learner.batch_loss(*batch) < 0.95 * math.log(128), family
+
+
+def test_pythia_has_20_tokens_per_parameter_and_a_cosine_schedule(load):
+    recipe = load("runner.cells").CELLS["pythia-home"].baseline
+    task = load("workloads.tasks").TASKS[recipe.task]
+    learner = load("workloads.families").FamilyLearner(task, iter(()), (), family=recipe.family, seed=0, lr=recipe.lr)
+    num_tokens = recipe.num_steps * recipe.batch_size * load("workloads.data").LONG_CONTEXT
+    assert 1.5e6 <= learner.model.num_parameters() <= num_tokens / 20
+    assert learner.optimizers[0].defaults["betas"] == (0.9, 0.95)
+    shares = [load("workloads.learner").rate_share(task, step) for step in (0, 74, 75 + 7425 // 3, 7500)]
+    assert shares == pytest.approx([1 / 75, 1, 0.775, 0.1])
 
 
 def test_baseline_grows_when_learners_join(quality):
@@ -108,38 +121,39 @@ def test_part_time_learners_train_at_most_half_of_the_time(quality):
     assert 1.25 * NUM_STEPS <= num_steps <= 1.5 * NUM_STEPS
 
 
-@pytest.mark.parametrize("name", ["adamw", "experts"])
-def test_c_implementation_trains_like_transformers(tasks, name):
-    task = replace(tasks.TASKS[name], num_steps=10)
-    ours = tasks.Learner(task, tasks.batches(task, 0, [0], 1), seed=0, lr=4e-3)
-    model = tasks.build_model(task, 0)
+@pytest.mark.parametrize("name", ["adamw", "scaled_experts"])
+def test_c_implementation_trains_like_transformers(load, tasks, name):
+    data, learners = load("workloads.data"), load("workloads.learner")
+    task = replace(tasks[name], num_steps=10)
+    ours = learners.Learner(task, data.batches(task, 0, [0], 1), seed=0, lr=4e-3)
+    model = learners.build_model(task, 0)
     optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3, weight_decay=task.weight_decay)
 
     def loss(inputs, targets):
         return torch.nn.functional.cross_entropy(model(inputs).logits.mT, targets)
 
-    for batch in tasks.batches(task, 0, [0], 1):
+    for batch in data.batches(task, 0, [0], 1):
         ours.end_step()
         loss(*batch).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
     torch.testing.assert_close(ours.weights, dict(model.named_parameters()), rtol=0, atol=1e-4)
-    assert ours.held_out_loss() == pytest.approx(loss(*tasks.held_out(task)).item(), rel=1e-4)
+    assert ours.held_out_loss() == pytest.approx(loss(*data.held_out(task)).item(), rel=1e-4)
 
 
-def test_c_implementation_differentiates_any_loss(tasks):
-    task = tasks.TASKS["adamw"]
-    inputs, _ = next(tasks.batches(task, 0, [0], 1))
-    ours, model = tasks.SmallLlama(tasks.build_model(task, 0)), tasks.build_model(task, 0)
+def test_c_implementation_differentiates_any_loss(load, tasks):
+    task, build_model = tasks["adamw"], load("workloads.learner").build_model
+    inputs, _ = next(load("workloads.data").batches(task, 0, [0], 1))
+    ours, model = load("workloads.small_llama").SmallLlama(build_model(task, 0)), build_model(task, 0)
     ours.backward(inputs, lambda logits: logits[:, 5:9, -1].square().mean())
     model(inputs).logits[:, -1, 5:9].square().mean().backward()
     torch.testing.assert_close(ours.flat.grad, torch.cat([weight.grad.flatten() for weight in model.parameters()]))
 
 
-def test_muon_matches_pytorch(tasks):
+def test_muon_matches_pytorch(load):
     ours, expected = torch.ones(2, 24, 8)
-    muon = tasks.Float32Muon([ours], weight_decay=0.1)
+    muon = load("workloads.muon").Float32Muon([ours], weight_decay=0.1)
     muon.param_groups[0]["lr"] = 0.1
     reference = torch.optim.Muon([expected], lr=0.1, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
     for gradient in torch.randn(3, 24, 8, generator=torch.Generator().manual_seed(0)):
@@ -157,56 +171,47 @@ def test_one_learner_post_trains_like_the_baseline(quality, task):
     assert (ours.score, ours.forgetting) == pytest.approx((plain.score, plain.forgetting), abs=1e-3)
 
 
-@pytest.mark.parametrize(("progress", "expected"), [(0.5, 0.5), (1.5, 2.5), (3, 6)])
-def test_forgetting_is_compared_at_the_same_progress(quality, progress, expected):
-    def runs(progress, forgetting):
-        return [quality.Result("", 0, 0, 0, 0, 0, initial_score=5, score=5 - progress, forgetting=forgetting)]
-
-    assert quality.relative_forgetting(runs(progress, 2 * expected), [runs(1, 1), runs(2, 4)]) == pytest.approx(2)
-
-
-def test_regimes_benchmark_measures_an_absence_and_resumes(tasks, quality, monkeypatch, tmp_path):
-    regimes = importlib.import_module("regimes")
-    monkeypatch.setitem(tasks.TASKS, "medium", replace(tasks.TASKS["medium"], num_steps=100))
-    monkeypatch.setattr("quality_runs._ABSENCE_BEGINS_SECONDS", 4)
-    path = tmp_path / "results.jsonl"
-    for _ in range(2):
-        regimes.run_missing(quality.Results(path), r"intervals=2, delays=\(0, 0", [3])
-    assert len(path.read_text().splitlines()) == 1
-    assert re.search(r"return together, 2 intervals .* -[\d.]+ %", regimes.tables(quality.Results(path))["absences"])
+def test_new_head_learns_like_the_baseline_on_one_learner(quality):
+    plain = train(quality, "head", num_learners=1, data_parallel=True)
+    ours = train(quality, "head", num_learners=1, settings={"wire_format": "fp32"})
+    assert ours.loss == pytest.approx(plain.loss, abs=1e-3)
+    assert ours.loss < math.log(100)
 
 
-def test_learning_rate_search_finds_minimum_and_resumes(quality, monkeypatch, tmp_path):
-    calls = []
-
-    def parabola(setup, lr, seed):
-        calls.append((setup.data_parallel, lr, seed))
-        return quality.Result(setup.name, lr, seed, 1 + math.log(lr / 16e-3) ** 2, 0, 0)
-
-    monkeypatch.setattr("quality_results.train", parabola)
-    rows, path = quality.select("^size_107k"), tmp_path / "results.jsonl"
-    for _ in range(2):
-        quality.run_missing(quality.Results(path), rows, [1])
-    search = [(True, 8e-3, 0), (True, 16e-3, 0), (True, 32e-3, 0)]
-    assert calls == [*search, (True, 16e-3, 1), (False, 16e-3, 1)]  # the defaults are not tuned
-    calls.clear()
-    assert not quality.Results(path).is_stale(rows[0].setup)
-    monkeypatch.setattr("quality_results.training_stamp", lambda _, is_baseline: "first" if is_baseline else "second")
-    assert quality.Results(path).is_stale(rows[0].setup)
-    quality.run_missing(quality.Results(path), rows, [1])
-    assert calls == [(False, 16e-3, 1)]
+def test_learner_in_an_outage_keeps_training_and_lengthens_the_interval(load, quality):
+    outages = tuple(load("runner.combined_runs").Outage(learner_id, 4, 24) for learner_id in (0, 1))
+    connected, cut_off = (train(quality, num_learners=2, outages=one) for one in ((), outages))
+    assert cut_off.num_tokens == connected.num_tokens
+    assert cut_off.mean_interval > 1.5 * connected.mean_interval
 
 
-def test_runs_from_another_base_model_are_replaced_and_never_compared(quality, monkeypatch, tmp_path):
-    base = "first"
-    monkeypatch.setattr("quality_results.base_digest", lambda task: base)
-    monkeypatch.setattr(
-        "quality_results.train", lambda setup, lr, seed: quality.Result(setup.name, lr, seed, 1, 0, 0, base_digest=base)
-    )
-    row, results = quality.select("^lora_2_dpo")[0], quality.Results(tmp_path / "results.jsonl")
-    quality.run_missing(results, [row], [1, 2], searches=False)
-    base = "second"
-    results.measure(row.setup, row.rate(results), 1)
-    assert row.runs(results) == ([], [])
-    quality.run_missing(results, [row], [1], searches=False)
-    assert [run.base_digest for runs in row.runs(results) for run in runs] == ["second", "second"]
+@pytest.mark.parametrize("has_curve", [False, True])
+def test_job_is_measured_against_one_machine(load, quality, monkeypatch, tmp_path, has_curve):
+    runs = load("runner.recipe_runs")
+    recipe = runs.Recipe("adamw", 4e-3, num_steps=20, batch_size=2)
+    job = runs.Job(recipe, num_machines=2, accumulation=2, step_seconds=12, num_fragments=2)
+    monkeypatch.setitem(quality.CELLS, "tiny", load("runner.cells").Cell(job, has_curve=has_curve))
+    record = quality.measure("tiny", 0, quality.Results(tmp_path / "results.jsonl"))
+    assert record.baseline.loss == runs.train_alone(recipe, 0).loss
+    assert record.measures.loss < 0.9 * math.log(128)
+    assert abs(record.change) < 0.1
+    for run in record.measures, record.baseline:
+        if has_curve:
+            assert len(run.curve) >= 9
+            assert 0 < run.seconds_until(run.loss + 0.1) < run.seconds
+        else:
+            assert run.curve is None
+
+
+@pytest.mark.parametrize(("width", "num_parameters", "num_rows"), [(64, 10**9, 1), (128, 10**9, 2), (64, 10**6, 32)])
+def test_undamped_merges_get_the_share_of_rows_of_the_real_size(load, quality, tasks, width, num_parameters, num_rows):
+    tasks["adamw"] = replace(tasks["adamw"], llama=(1, width, width))
+    run = load("runner.cells").Combined(quality.Setup("adamw", num_parameters=num_parameters), 4e-3)
+    fragment = FragmentLayout.build({"weight": (width, width)}, 1).fragments[0]
+
+    def heights():
+        return {blocks.shape[1] for blocks in orthogonalize.batches(torch.zeros(width * width), fragment)}
+
+    with load("runner.measurement").real_share_of_rows(run):
+        assert heights() == {num_rows} - {1}  # Single rows are left as they are.
+    assert heights() == {32}

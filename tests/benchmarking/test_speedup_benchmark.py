@@ -4,7 +4,6 @@ import importlib
 import re
 
 import pytest
-import torch
 from support.benchmark_runs import BENCHMARKS
 
 from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, efficiency_range
@@ -48,7 +47,7 @@ def row_of_plan(job, outcome):
 
 
 def test_plan_shows_the_range_of_the_stored_results(load):
-    speedup, larger = load("speedup"), load("larger_model")
+    speedup, published = load("speedup"), load("runner.published")
     of_tiny = {row: [] for row in MEASURED_EFFICIENCIES}
     runs = speedup.Runs(speedup.RESULTS)
     for row in (row for row in speedup.ROWS if not row.job.is_ideal):
@@ -57,12 +56,10 @@ def test_plan_shows_the_range_of_the_stored_results(load):
             of_tiny[row_of_plan(row.job, record.outcome)].append(round(efficiency, 2))
 
     of_larger = {row: [] for row in MEASURED_EFFICIENCIES}
-    stored = larger.Records(larger.RESULTS)
-    jobs, records = larger.runs(stored), larger.stored_runs(stored)
-    for name in larger.FLEETS:
-        outcome = records[name].outcome
-        efficiency = records["alone"].seconds_until(outcome.loss) / outcome.machine_seconds
-        of_larger[row_of_plan(jobs[name], outcome)].append(round(efficiency, 2))
+    for cell in published.LARGER_FLEETS:
+        record = published.record_of(cell)
+        efficiency = record.baseline.seconds_until(record.measures.loss) / record.measures.machine_seconds
+        of_larger[row_of_plan(load("runner.cells").CELLS[cell].run, record.measures)].append(round(efficiency, 2))
 
     measured = tuple(
         row._replace(lowest=min(of_tiny[row] + of_larger[row]), highest=max(of_larger[row] or of_tiny[row]))
@@ -72,7 +69,7 @@ def test_plan_shows_the_range_of_the_stored_results(load):
 
 
 def test_stamp_follows_imported_code_but_not_its_comments(load, tmp_path_factory):
-    stamps = load("source_stamp")
+    stamps = load("runner.source_stamp")
 
     def stamp(imported, unused=""):
         folder = tmp_path_factory.mktemp("source")
@@ -85,14 +82,14 @@ def test_stamp_follows_imported_code_but_not_its_comments(load, tmp_path_factory
 
 @pytest.mark.parametrize("is_baseline", [False, True])
 def test_baseline_depends_on_the_model_but_not_on_the_protocol(load, monkeypatch, is_baseline):
-    monkeypatch.setattr("quality_results.source_stamp", lambda files: {path.name for path in files})
-    names = load("quality_results").training_stamp.__wrapped__("speedup_runs.py", is_baseline=is_baseline)
-    assert names >= {"speedup_runs.py", "quality_tasks.py", "small_llama.c"}
+    monkeypatch.setattr("runner.speedup_records.source_stamp", lambda files: {path.name for path in files})
+    names = load("runner.speedup_records").training_stamp.__wrapped__(is_baseline=is_baseline)
+    assert names >= {"recipe_runs.py", "tasks.py", "clipping.py", "small_llama.c"}
     assert ("link_policy.py" in names) != is_baseline
 
 
 def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, monkeypatch, tmp_path):
-    speedup, results = load("speedup"), load("speedup_results")
+    speedup, results = load("speedup"), load("runner.speedup_records")
     row = speedup.Row("Muon", speedup.Job(speedup.RECIPES["Muon"]))
     source, speedups = "old", {True: [3, 3, 3], False: [2, 2, 2]}
 
@@ -104,7 +101,7 @@ def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, mon
         is_met = speedup.meets_target(row, runs, [0, 1, 2], compares=False)
         return is_met, speedup.cells(row, runs)["Speedup (without `--recipe-learners`)"]
 
-    monkeypatch.setattr(results, "training_stamp", lambda _, is_baseline: source)
+    monkeypatch.setattr(results, "training_stamp", lambda is_baseline: source)
     monkeypatch.setattr(results, "train_alone", lambda recipe, seed: results.Outcome(1.0, recipe.seconds))
     monkeypatch.setattr(results, "train_together", train_together)
     assert check() == (True, "3.00 (2.00), 3.00 (2.00), 3.00 (2.00)")
@@ -116,14 +113,8 @@ def test_seeds_are_compared_in_pairs_and_stale_ones_are_measured_again(load, mon
 
 @pytest.mark.parametrize("are_shared", [False, True])
 def test_failures_follow_from_the_seed(load, are_shared):
-    failures = load("failures").Failures(mean_up_seconds=90, away_seconds=10, are_shared=are_shared)
+    failures = load("runner.failures").Failures(mean_up_seconds=90, away_seconds=10, are_shared=are_shared)
     periods = failures.periods(0, seed=1, until=100_000)
     assert len(periods) == pytest.approx(1000, rel=0.1)
     assert periods == failures.periods(0, 1, 100_000) != failures.periods(0, 2, 100_000)
     assert (periods == failures.periods(1, 1, 100_000)) == are_shared
-
-
-def test_token_can_be_copied_only_after_the_same_pair_in_its_own_sequence(load):
-    tokens = torch.tensor([[1, 2, 1, 3, 1, 2, 2], [1, 2, 3, 4, 2, 3, 4]])
-    found = load("copying").can_be_copied(tokens[:, :-1], tokens[:, 1:])
-    assert found.int().tolist() == [[0, 0, 0, 0, 1, 0], [0, 0, 0, 0, 1, 1]]

@@ -11,7 +11,7 @@ to Δ. Otherwise, what both have learned would be added twice, and what both lac
 
 Two models that were apart for most of their training have learned different features, and their average is worse than
 either until further training has repaired it. A run that is about to end therefore keeps only one of them. The limits
-come from benchmarks/quality/long_apart.py.
+come from "Outages near the end" in benchmarks/quality/README.md.
 
 If equal learners return one by one after an outage, the result is the mean of their models, in any order. A model that
 is behind by more steps than the run has left counts less, in proportion to its steps.
