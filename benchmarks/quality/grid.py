@@ -22,6 +22,7 @@ from fnmatch import filter as matching
 from pathlib import Path
 
 from quality_runs import CELLS, GROUPS, RESULTS, Results, current_rule, excess, measure, newest, report, use_one_thread
+from runner.published import update_manual
 
 SEEDS = {"tuning": (42, 43, 44), "fresh": (201, 202, 203)}
 
@@ -60,7 +61,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rule", default=current_rule(), help="the name of the results; default: %(default)s")
     parser.add_argument("--compare", nargs="+", default=[], metavar="RULE", help="also show these stored rules")
     parser.add_argument("--report", action="store_true", help="do not train")
+    parser.add_argument("--docs", action="store_true", help="only write the published records into docs/quality.md")
     options = parser.parse_args(arguments)
+    if options.docs:
+        update_manual()
+        return 0
     cells, results = select(options.cells), Results(*options.results)
     seeds = list(dict.fromkeys(seed for group in options.seeds or [SEEDS["tuning"][:1]] for seed in group))
     if not options.report:

@@ -5,7 +5,7 @@ To try a merge rule, call ``use_one_thread``, patch the rule, and pass a name fo
 
 from runner.cells import CELLS, GROUPS
 from runner.combined_runs import Setup, train
-from runner.measurement import current_rule, measure
+from runner.measurement import current_rule, measure, measure_baseline
 from runner.records import RESULTS, Results
 from runner.report import excess, newest, report
 from runner.virtual import use_one_thread
@@ -19,6 +19,7 @@ __all__ = [
     "current_rule",
     "excess",
     "measure",
+    "measure_baseline",
     "newest",
     "report",
     "train",

@@ -121,10 +121,10 @@ def test_part_time_learners_train_at_most_half_of_the_time(quality):
     assert 1.25 * NUM_STEPS <= num_steps <= 1.5 * NUM_STEPS
 
 
-@pytest.mark.parametrize("name", ["adamw", "scaled_experts"])
-def test_c_implementation_trains_like_transformers(load, tasks, name):
+@pytest.mark.parametrize(("name", "num_experts"), [("adamw", 1), ("bpe", 16)])
+def test_c_implementation_trains_like_transformers(load, tasks, name, num_experts):
     data, learners = load("workloads.data"), load("workloads.learner")
-    task = replace(tasks[name], num_steps=10)
+    task = replace(tasks[name], num_steps=10, num_experts=num_experts)
     ours = learners.Learner(task, data.batches(task, 0, [0], 1), seed=0, lr=4e-3)
     model = learners.build_model(task, 0)
     optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3, weight_decay=task.weight_decay)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from runner.records import RESULTS, Measures, Record, Results
 from runner.report import newest
-from runner.tables import markdown
+from runner.tables import markdown, update_page
 
+PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
 SEED = 101
 # The undamped merges of these runs had blocks of 32 rows, instead of the share of a real size.
 RULE, UNDAMPED_RULE = "0.12.0/3-32-rows", "0.12.0/2-32-rows"
@@ -25,6 +28,10 @@ def tables() -> dict[str, str]:
         "larger_model": _table({label: record_of(cell) for cell, label in LARGER_FLEETS.items()}),
         "second_model": _table({label: record_of("second-home", rule) for label, rule in second.items()}),
     }
+
+
+def update_manual() -> None:
+    update_page(tables(), PAGE)
 
 
 def _table(fleets: dict[str, Record]) -> str:

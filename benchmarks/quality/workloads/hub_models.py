@@ -12,6 +12,10 @@ from workloads.learner import TorchLearner
 
 
 class _HubLearner(TorchLearner):
+    def _build(self, seed: int) -> None:
+        transformers.logging.disable_progress_bar()
+        super()._build(seed)
+
     def batch_loss(self, inputs: Tensor, targets: Tensor) -> Tensor:
         return self.model(input_ids=inputs, labels=targets).loss
 
