@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 from dataclasses import replace
 from types import SimpleNamespace
@@ -12,17 +13,19 @@ import torch
 from made_up_run import MadeUpRun
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import ConfigError, DiLoCoWarning
 from hf_diloco.monitoring.result import kept_model_lines
 from hf_diloco.monitoring.status import show_status
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events, retention
 from hf_diloco.storage.checkpoint import checkpoints_by_step
+from hf_diloco.storage.evaluated import stored_weights
 from hf_diloco.storage.mirror.ownership import claim_mirror
 from hf_diloco.storage.mirror.store import open_mirror
 from hf_diloco.storage.mirror.upload import Uploader
 from hf_diloco.storage.rollback import keep_as_hourly
+from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_totals import Evaluation
 from hf_diloco.storage.saved_run import latest_run, run_at_step
 from hf_diloco.storage.script_results import ScriptResults, ScriptScore
@@ -31,6 +34,7 @@ from hf_diloco.storage.status_file import KeptModel, Status, write_status
 from hf_diloco.syncer.history.best_models import BestModels
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.continuation import extended
+from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
 from hf_diloco.syncer.status.scores import best_model_lines
@@ -132,6 +136,7 @@ def test_best_model_that_cannot_be_linked_is_neither_pruned_nor_left_out_of_the_
         assert run.kept_after_save() == []
         run.advance()
     assert run.on_disk() == ["step-00000003", "step-00000009"]
+    monkeypatch.undo()
     store = open_mirror(run.directory, str(tmp_path / "mirror"))
     claim_mirror(store, run.directory)
     uploader = Uploader(store, run.directory)
@@ -154,6 +159,70 @@ def test_later_merges_of_the_same_step_do_not_replace_a_best_model(run):
     run.models.uncover()
     assert run.models.find(last).is_exact
     assert not torch.equal(run_at_step(run.directory, 3).tensors()["w"], weights)
+
+
+def save_two_best_models_of_step_3(run):
+    """Give two stages their lowest losses with different weights, and return the parameters of each."""
+    evaluations, parameters = [], {}
+    for stage in ("first", "second"):
+        run.models.begin_evaluation(0, weights := run.advance())
+        run.saver.evaluated = run.models.wanted
+        evaluations.append(Evaluation(3, 1.0, 1.0, stage=stage, weights=weights))
+        run.stored_facts["evaluations"] = list(evaluations)
+        run.save(step=3)
+        run.models.keep_lowest(evaluations)
+        parameters[weights] = latest_run(run.directory).tensors()["w"].clone()
+    return parameters
+
+
+def assert_can_export(directory, parameters):
+    for weights, expected in parameters.items():
+        kept = BestModels(directory).find(weights)
+        assert kept.is_exact
+        assert torch.equal(run_at_step(directory, kept.checkpoint_step, kept.digest).tensors()["w"], expected)
+
+
+def test_best_models_of_the_same_step_are_both_kept_and_mirrored(run, tmp_path):
+    parameters = save_two_best_models_of_step_3(run)
+    run.advance()
+    run.save(step=3)
+    assert_can_export(run.directory, parameters)
+    store = open_mirror(run.directory, str(tmp_path / "mirror"))
+    claim_mirror(store, run.directory)
+    Uploader(store, run.directory).upload(run.directory.checkpoints / "step-00000003", 3, run.tape.size_bytes)
+    restore_if_empty(restored := RunDirectory(tmp_path / "restored"), str(tmp_path / "mirror"))
+    assert_can_export(restored, parameters)
+
+
+def test_advice_names_the_weights_only_while_the_step_leads_to_another_model(run):
+    _, second = save_two_best_models_of_step_3(run)
+    run.models.describe(status := Status())
+    commands = [shlex.split(line.rpartition(": ")[2]) for line in kept_model_lines(status, run.directory.path)[1::2]]
+    assert [one[4:] for one in commands] == [["--checkpoint", "3", "--weights", second.digest], ["--checkpoint", "3"]]
+    with pytest.raises(ConfigError, match="no checkpoint for step 3 with the weights other"):
+        run_at_step(run.directory, 3, "other")
+    run.models.keep_lowest(run.stored_facts["evaluations"][1:])
+    run.advance()
+    run.kept_after_save()
+    assert [path.name for path in run.directory.evaluated.iterdir()] == ["step-00000003"]
+    assert run.models.find(second) == KeptModel(checkpoint_step=3, is_exact=True, steps_ahead=0)
+
+
+def test_rollback_to_the_step_of_two_best_models_keeps_both(run):
+    parameters = save_two_best_models_of_step_3(run)
+    (variant,) = run.directory.evaluated.glob("step-*-*")
+    shutil.rmtree(variant)  # The syncer died before it had linked the checkpoint.
+    Resumption(run.run_spec.config, run.directory, 3).begin(run.tape)
+    assert_can_export(run.directory, parameters)
+
+
+def test_rollback_to_an_earlier_step_archives_both_best_models(run):
+    run.save()
+    keep_as_hourly(run.directory, run.directory.checkpoints / "step-00000000")
+    save_two_best_models_of_step_3(run)
+    Resumption(run.run_spec.config, run.directory, 0).begin(run.tape)
+    assert stored_weights(run.directory.evaluated) == []
+    assert len(list((run.directory.gone_back / "evaluated").iterdir())) == 2
 
 
 def test_extension_remembers_the_evaluation_of_the_final_model(run):

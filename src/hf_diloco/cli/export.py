@@ -23,8 +23,14 @@ def export(
         typer.Option(metavar="STEP", min=0, help="Global step of a checkpoint. Default: the newest merged model."),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Replace an earlier export in OUT.")] = False,
+    weights: Annotated[
+        str | None,
+        typer.Option(metavar="DIGEST", help="Which checkpoint of STEP, if it has several. The summary gives this."),
+    ] = None,
 ) -> None:
     """Export the global model of a run in fp32, ready for `from_pretrained`. A PEFT run exports its adapter."""
+    if weights is not None and checkpoint is None:
+        raise ConfigError("--weights requires --checkpoint.")
     directory = RunDirectory(run_dir, create=False)
     if out.exists() and not out.is_dir():
         raise ConfigError(f"{out} is a file. Specify a directory.")
@@ -37,7 +43,7 @@ def export(
     from hf_diloco.syncer.export.model_directory import export_checkpoint
     from hf_diloco.syncer.export.newest import export_newest
 
-    found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint)
+    found = latest_run(directory) if checkpoint is None else run_at_step(directory, checkpoint, weights)
     if found is None and not directory.has_run:
         raise ConfigError(f"{directory.path} is not a run directory: it has no event tape ({directory.tape.name}).")
     if found is None:
@@ -49,7 +55,7 @@ def export(
         outer_step, notices = export_newest(directory, found, out)
     else:
         notice = export_checkpoint(found, out)
-        add_selection(out, directory.load_status(), checkpoint)
+        add_selection(out, directory.load_status(), checkpoint, weights)
         outer_step, notices = found.facts.outer_step, [notice] if notice else []
     for notice in notices:
         typer.echo(f"Warning: {notice}", err=True)

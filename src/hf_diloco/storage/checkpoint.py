@@ -37,6 +37,7 @@ _INDEX = "checkpoint.json"
 _FORMAT = 1
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.+-]{0,200}")
 _STEP_NAME = re.compile(r"step-([0-9]{8,})")
+_VARIANT_NAME = re.compile(r"step-([0-9]{8,})-[0-9a-f]{16}")
 
 
 @dataclass(frozen=True)
@@ -157,7 +158,7 @@ def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
         raise DiLoCoError(f"{index_path} is broken ({type(error).__name__}: {error}).") from error
     if kind != _FORMAT:
         raise DiLoCoError(f"{index_path} has format {kind!r}; this release reads format {_FORMAT}.")
-    if path.name != step_name(outer_step):
+    if path.name != step_name(outer_step) and not _VARIANT_NAME.fullmatch(path.name):
         raise DiLoCoError(f"{path} holds the checkpoint of step {outer_step}. Rename it to {step_name(outer_step)}.")
     return outer_step, checksums, meta
 
@@ -224,6 +225,16 @@ def checkpoints_by_step(directory: Path) -> dict[int, Path]:
     """Return the checkpoints in ``directory`` by step, oldest first. Other entries are ignored."""
     found = [(_STEP_NAME.fullmatch(path.name), path) for path in directory.glob("step-*")]
     return dict(sorted((int(name[1]), path) for name, path in found if name))
+
+
+def checkpoints_with_variants(directory: Path) -> list[tuple[int, Path]]:
+    """Return the step and the path of each checkpoint in ``directory``, followed by those of the variants.
+
+    Several merges can have the same step, and a rollback or a restore repeats steps. A *variant* is a further
+    checkpoint of a step, whose name ends with the digest of its weights.
+    """
+    found = [(_VARIANT_NAME.fullmatch(path.name), path) for path in directory.glob("step-*-*")]
+    return [*checkpoints_by_step(directory).items(), *sorted((int(name[1]), path) for name, path in found if name)]
 
 
 def check_plain_name(name: str) -> None:

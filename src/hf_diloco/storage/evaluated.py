@@ -14,7 +14,7 @@ from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.messages import Version, WeightsId
-from hf_diloco.storage.checkpoint import checkpoints_by_step, read_meta
+from hf_diloco.storage.checkpoint import checkpoints_with_variants, read_meta
 from hf_diloco.storage.fragment_files import is_complete
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_totals import Evaluation
@@ -66,7 +66,7 @@ def stored_weights(*directories: Path) -> list[StoredWeights]:
     """List the checkpoints that have all fragments, in the order of their directories."""
     found = []
     for directory in directories:
-        for outer_step, path in checkpoints_by_step(directory).items():
+        for outer_step, path in checkpoints_with_variants(directory):
             # It may be damaged, or be deleted meanwhile.
             with contextlib.suppress(DiLoCoError, KeyError, msgspec.ValidationError):
                 if (described := _describe(outer_step, path)) is not None:

@@ -16,18 +16,18 @@ from collections.abc import Collection
 from pathlib import Path
 
 from hf_diloco.protocol.messages import WeightsId
-from hf_diloco.storage.checkpoint import checkpoint_paths
-from hf_diloco.storage.evaluated import nearest, stored_in
+from hf_diloco.storage.checkpoint import checkpoint_paths, checkpoints_with_variants, step_name
+from hf_diloco.storage.evaluated import StoredWeights, nearest, stored_in
 from hf_diloco.storage.files import link_tree
 from hf_diloco.storage.run_directory import RunDirectory
 
 logger = logging.getLogger(__name__)
 
 
-def protected_checkpoints(directory: RunDirectory, wanted: Collection[WeightsId]) -> list[Path]:
+def protected_checkpoints(directory: RunDirectory, wanted: Collection[WeightsId]) -> dict[Path, StoredWeights]:
     """Return one checkpoint for each of the wanted weights. It is the copy in ``evaluated/`` if there is one."""
     stored = stored_in(directory) if wanted else []
-    return list(dict.fromkeys(one.path for weights in wanted if (one := nearest(stored, weights))))
+    return {one.path: one for weights in wanted if (one := nearest(stored, weights))}
 
 
 def delete_checkpoint(path: Path, wanted: Collection[WeightsId]) -> bool:
@@ -51,11 +51,19 @@ def prune_checkpoints(directory: Path, keep: int, wanted: Collection[WeightsId] 
 
 def keep_evaluated(directory: RunDirectory, wanted: Collection[WeightsId]) -> None:
     """Make the protected checkpoints the only ones in ``evaluated/``, so that their other copies can be deleted."""
-    for path in checkpoint_paths(directory.evaluated):
+    for _, path in checkpoints_with_variants(directory.evaluated):
         delete_checkpoint(path, wanted)
-    for path in protected_checkpoints(directory, wanted):
-        if not (target := directory.evaluated / path.name).exists():
-            try:
-                link_tree(path, target)
-            except OSError as error:
-                logger.warning("[syncer] %s holds an evaluated model, and stays where it is: %s", path, error)
+    for path, checkpoint in protected_checkpoints(directory, wanted).items():
+        try:
+            link_evaluated(directory, checkpoint)
+        except OSError as error:
+            logger.warning("[syncer] %s holds an evaluated model, and stays where it is: %s", path, error)
+
+
+def link_evaluated(directory: RunDirectory, checkpoint: StoredWeights) -> None:
+    """Add a checkpoint to ``evaluated/``. It becomes a variant if another one has the name of its step."""
+    target = directory.evaluated / step_name(checkpoint.outer_step)
+    if target.exists() and target != checkpoint.path:
+        target = target.with_name(f"{target.name}-{checkpoint.weights.digest}")
+    if not target.exists():
+        link_tree(checkpoint.path, target)

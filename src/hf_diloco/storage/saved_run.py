@@ -35,6 +35,7 @@ from hf_diloco.storage.auxiliary_journal import read_auxiliary
 from hf_diloco.storage.checkpoint import (
     Checkpoint,
     checkpoints_by_step,
+    checkpoints_with_variants,
     latest_checkpoint,
     load_checkpoint,
     load_tensors,
@@ -43,7 +44,7 @@ from hf_diloco.storage.checkpoint import (
     save_checkpoint,
     step_name,
 )
-from hf_diloco.storage.evaluated import best_weights, prefer_evaluated
+from hf_diloco.storage.evaluated import best_weights, prefer_evaluated, stored_in
 from hf_diloco.storage.files import link_tree
 from hf_diloco.storage.fragment_files import (
     RemoteFragment,
@@ -391,8 +392,21 @@ def keep_for_rollback(
         prune_checkpoints(directory.joint, config.keep_checkpoints, wanted)
 
 
-def run_at_step(directory: RunDirectory, outer_step: int) -> SavedRun:
-    """Load the checkpoint at ``outer_step``. Raise ``ConfigError`` if missing, or ``DiLoCoError`` if damaged."""
+def run_at_step(directory: RunDirectory, outer_step: int, digest: str | None = None) -> SavedRun:
+    """Load the checkpoint at ``outer_step``. If there are several, the ``digest`` of its weights selects one.
+
+    Raises:
+        ConfigError: There is no such checkpoint.
+        DiLoCoError: It is damaged.
+    """
+    if digest is not None:
+        for one in stored_in(directory):
+            if (one.outer_step, one.weights.digest) == (outer_step, digest):
+                return SavedRun.from_checkpoint(load_checkpoint(one.path))
+        raise ConfigError(
+            f"{directory.path} has no checkpoint for step {outer_step} with the weights {digest}. "
+            "`hf-diloco status` names the best models that the run has now."
+        )
     paths = all_checkpoints(directory)
     if outer_step not in paths:
         available = f"Available steps: {', '.join(map(str, sorted(paths)))}" if paths else "It is empty"
@@ -420,7 +434,7 @@ def archive_newer_checkpoints(
     spared = [path for path in protected_checkpoints(directory, wanted) if path.parent == directory.evaluated]
     journal = [directory.journal] if with_journal else []
     for kind in (*directory.checkpoint_kinds, *journal):
-        for step, path in checkpoints_by_step(kind).items():
+        for step, path in checkpoints_with_variants(kind):
             if step > outer_step and path not in spared:
                 _archive(directory, path)
 

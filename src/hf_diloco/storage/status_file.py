@@ -50,6 +50,7 @@ class KeptModel(Struct, kw_only=True):
     is_exact: bool  # It has the parameters that were evaluated.
     steps_ahead: float  # This is the mean over the fragments. It is negative if the checkpoint is older.
     has_other_buffers: bool = False  # The learner evaluated with its own buffers, such as batch norm statistics.
+    digest: str | None = None  # This identifies its weights if the step alone leads to another checkpoint.
 
 
 class BetterModel(Struct, kw_only=True):

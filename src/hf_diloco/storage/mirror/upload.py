@@ -17,12 +17,13 @@ from hf_diloco.config import split_address
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.port.route import join_address
 from hf_diloco.storage import tape_parts
-from hf_diloco.storage.checkpoint import Checkpoint, checkpoint_paths, read_meta
+from hf_diloco.storage.checkpoint import Checkpoint, read_meta
+from hf_diloco.storage.evaluated import stored_weights
 from hf_diloco.storage.files import link_or_copy, link_tree
 from hf_diloco.storage.mirror.final_model import inherit_model, upload_model
 from hf_diloco.storage.mirror.ownership import MirrorTakenError, Owner, own_position, register_owner
 from hf_diloco.storage.mirror.store import Manifest, Position, Store, checksum_of
-from hf_diloco.storage.retention import protected_checkpoints
+from hf_diloco.storage.retention import link_evaluated, protected_checkpoints
 from hf_diloco.storage.rollback import has_all_fragments
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT
@@ -172,9 +173,9 @@ class Uploader:
         """Add the best models that a restore of this copy will name, and the models that are being evaluated."""
         saved = SavedRun.from_checkpoint(Checkpoint(checkpoint, outer_step, read_meta(checkpoint), files={}))
         wanted = saved.best_weights(saved.history(staged.tape))
-        for path in (*protected_checkpoints(self._directory, wanted), *checkpoint_paths(self._directory.evaluated)):
-            if not (target := staged.evaluated / path.name).exists():
-                link_tree(path, target)
+        evaluated = {one.path: one for one in stored_weights(self._directory.evaluated)}
+        for model in (evaluated | protected_checkpoints(self._directory, wanted)).values():
+            link_evaluated(staged, model)
 
     def _stage_spikes(self, staged: RunDirectory) -> None:
         """Add the checkpoints from before spikes. Files are stored by checksum, so each is uploaded only once."""

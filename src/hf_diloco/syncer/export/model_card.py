@@ -103,12 +103,12 @@ def add_evaluation(model_dir: Path, results: ScriptResults, saved_loss: float | 
     _write_evaluation(model_dir, lines)
 
 
-def add_selection(model_dir: Path, status: Status, checkpoint_step: int) -> None:
+def add_selection(model_dir: Path, status: Status, checkpoint_step: int, digest: str | None) -> None:
     """Replace the evaluation in the card of a checkpoint that was kept as a best model, before its score was known."""
     lines = []
     for score in status.script_results.selected:
         kept = status.kept_models.get(score.stage)
-        if kept is not None and kept.checkpoint_step == checkpoint_step:
+        if kept is not None and (kept.checkpoint_step, kept.digest) == (checkpoint_step, digest):
             lines += [
                 f"- best evaluation: {html.escape(describe_score(score))}\n",
                 f"- stored here: {describe_kept(kept)}\n",

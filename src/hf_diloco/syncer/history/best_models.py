@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.evaluated import MAX_CANDIDATES, StoredWeights, best_weights, nearest, stored_in
 from hf_diloco.storage.retention import keep_evaluated, protected_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
@@ -84,15 +85,17 @@ class BestModels:
         if weights is None:
             return None
         if self._stored is None:
-            # Commands name a checkpoint by its step, which leads to the first one of that step.
-            self._stored = list({one.outer_step: one for one in reversed(stored_in(self.directory))}.values())
+            self._stored = stored_in(self.directory)
         if (found := nearest(self._stored, weights)) is None:
             return None
+        # Commands name a checkpoint by its step, which leads to the first one of that name.
+        named = next((one for one in self._stored if one.path.name == step_name(found.outer_step)), None)
         return KeptModel(
             checkpoint_step=found.outer_step,
             is_exact=found.holds(weights),
             steps_ahead=found.steps_ahead_of(weights),
             has_other_buffers=found.has_other_buffers,
+            digest=None if named and named.holds(found.weights) else found.weights.digest,
         )
 
     def describe(self, status: Status) -> None:

@@ -17,6 +17,7 @@ from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Version
 from hf_diloco.storage import events
 from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.retention import link_evaluated, protected_checkpoints
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
@@ -233,7 +234,12 @@ class Resumption:
         # Undone or damaged checkpoints of later steps would be kept in place of the next good ones.
         step, path = saved.checkpoint.outer_step, saved.checkpoint.path
         is_rollback = self._rollback is not None
-        wanted = () if is_rollback else saved.best_weights(self.history)
+        best = saved.best_weights(self.history)
+        if is_rollback:  # The base replaces the regular checkpoint of its step, which may hold another best model.
+            replaced = protected_checkpoints(self._directory, best).get(self._directory.checkpoints / path.name)
+            if replaced is not None and replaced.path != path:
+                link_evaluated(self._directory, replaced)
+        wanted = () if is_rollback else best
         archive_newer_checkpoints(self._directory, step, path, with_journal=is_rollback, wanted=wanted)
         if self._rollback is not None:
             self._record_rollback(self._rollback, tape)

@@ -79,6 +79,8 @@ def export_advice(kept: KeptModel, run_dir: Path) -> str:
         number += 1
         target = f"{named}-step-{step}-{number}"
     command = ["hf-diloco", "export", str(run_dir), target, "--checkpoint", str(step)]
+    if kept.digest is not None:
+        command += ["--weights", kept.digest]
     return f"The syncer has kept {describe_kept(kept)}. To export them on its host: {shlex.join(command)}"
 
 
