@@ -68,6 +68,6 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     if kept is None:
         yield "best model: the syncer has no copy"
     elif kept.is_exact:
-        stored = _loss(marks_in(run_at_step(job.directory, kept.checkpoint_step).tensors()), best_after)
+        stored = _loss(marks_in(run_at_step(job.directory, kept.checkpoint_step, kept.digest).tensors()), best_after)
         if stored != lowest:
             yield f"best model: the syncer's copy has a loss of {stored}, but the lowest was {lowest}"

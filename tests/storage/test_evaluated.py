@@ -16,6 +16,7 @@ from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.errors import ConfigError, DiLoCoWarning
 from hf_diloco.monitoring.result import kept_model_lines
 from hf_diloco.monitoring.status import show_status
+from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import events, retention
@@ -37,6 +38,8 @@ from hf_diloco.syncer.history.continuation import extended
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
+from hf_diloco.syncer.learners.evaluation import EvaluationSchedule
+from hf_diloco.syncer.learners.script_evaluation import ScriptEvaluations
 from hf_diloco.syncer.status.scores import best_model_lines
 
 pytestmark = pytest.mark.fast
@@ -103,6 +106,35 @@ def test_weights_that_a_restore_has_lost_are_not_near_those_of_the_same_step(run
     run.save()
     kept = run.models.find(WeightsId(step, "other", incarnation))
     assert kept == KeptModel(checkpoint_step=9, is_exact=False, steps_ahead=num_steps)
+
+
+def test_better_score_of_weights_that_a_restore_has_lost_releases_no_best_model(run):
+    run.models = BestModels(run.directory, Fork("restore", "run", outer_step=6, incarnation=2))
+    scripts = ScriptEvaluations(ScriptResults(), {}, run.tape, Mock(), run.models, incarnation=2)
+    scripts.join(0, Mock(host="host"))
+
+    def report(loss, weights):
+        score = ms.Score(9, None, "global", loss, "loss", loss, checkpoint=f"/out/{loss}", weights=weights)
+        scripts.observe(0, ms.ScriptEvaluated(latest=score, best=score))
+        return run.kept_after_save()
+
+    assert report(4.0, run.advance()._replace(incarnation=1)) == [3]
+    mirrored = run.advance()._replace(incarnation=1)
+    run.kept_after_save()
+    assert report(1.0, WeightsId(8, "lost", incarnation=1)) == [3]
+    (warning,) = scripts.results.warnings
+    assert "saved it to /out/1.0 on host" in warning
+    # The lost score keeps out neither a model that the mirror had, nor one of the retry.
+    assert report(3.0, mirrored) == [6]
+    assert report(2.0, run.advance()._replace(incarnation=2)) == [9]
+
+
+@pytest.mark.parametrize(("digests", "num_recorded"), [((), 0), (("of the saved model",), 1)])
+def test_loss_of_weights_that_a_restore_has_lost_is_not_recorded(run, digests, num_recorded):
+    ledger = Mock(evaluations=[], account=lambda _: SimpleNamespace(stage=""))
+    schedule = EvaluationSchedule(Mock(), Mock(), run.tape, ledger, 0)
+    schedule.record(0, ms.Evaluated(outer_step=9, loss=1.0, score=1.0, digests=digests), 9, is_lost=True)
+    assert len(ledger.evaluations) == num_recorded
 
 
 def test_retry_after_a_rollback_does_not_replace_the_checkpoint_of_a_local_model(run):

@@ -110,7 +110,7 @@ class RunCoordinator:
         self.data = Distribution(run_spec, links, tape, run_directory.path)
         self.overlap = OverlapCheck(links, tape, self.data.coverage)
         self.health = RunHealth(run_spec.config, self.ledger, tape, run_directory)
-        self.best_models = BestModels(run_directory)
+        self.best_models = BestModels(run_directory, self.ancestry.last("restore"))
         self.evictions = Evictions(run_directory.path)
         self._links = links
         self._tape = tape
@@ -390,7 +390,8 @@ class RunCoordinator:
             case ms.EvaluationBegins() | ms.ScriptWarning():
                 pass  # observed above
             case ms.Evaluated():
-                self.evaluations.record(learner_id, message, self.outer_step)
+                is_lost = self.best_models.has_lost(message.weights)
+                self.evaluations.record(learner_id, message, self.outer_step, is_lost=is_lost)
                 self.best_models.keep_lowest(self.ledger.evaluations)
                 self.best_models.end_evaluation(learner_id)
                 if self.saved:

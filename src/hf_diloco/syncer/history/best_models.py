@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.ancestry import Fork
 from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.evaluated import MAX_CANDIDATES, StoredWeights, best_weights, nearest, stored_in
 from hf_diloco.storage.retention import keep_evaluated, protected_checkpoints
@@ -24,8 +25,9 @@ _TOLERATED_RISE = 0.01  # of the evaluation loss, from its lowest value to that 
 class BestModels:
     """Matches evaluations with checkpoints. Must only be used from the event loop thread."""
 
-    def __init__(self, directory: RunDirectory) -> None:
+    def __init__(self, directory: RunDirectory, last_restore: Fork | None = None) -> None:
         self.directory = directory
+        self._last_restore = last_restore
         self._results = ScriptResults()
         self._lowest: list[Evaluation] = []  # of each stage, beginning with the latest
         self._candidates: dict[int, ms.WeightsId] = {}  # by the learner that is evaluating them
@@ -67,6 +69,17 @@ class BestModels:
             if kept is None or (not kept.is_exact and mean_step - weights.step < abs(kept.steps_ahead)):
                 return True
         return False
+
+    def has_lost(self, weights: ms.WeightsId | None) -> bool:
+        """Return whether weights are from before a restore, and no checkpoint has them.
+
+        Their score must not release a best model, because only weights that nobody has evaluated could take its place.
+        """
+        restore = self._last_restore
+        if weights is None or restore is None or not 0 < weights.incarnation < restore.incarnation:
+            return False
+        kept = self.find(weights)
+        return kept is None or not kept.is_exact
 
     def uncover(self) -> None:
         """Release a superseded model whose step also names a better one. Call this if no checkpoint will follow."""

@@ -72,14 +72,16 @@ class EvaluationSchedule:
         if self.evaluator == learner_id:
             self.evaluator = None
 
-    def record(self, learner_id: int, message: ms.Evaluated, outer_step: int) -> None:
-        """Record the evaluation result that a learner reported."""
+    def record(self, learner_id: int, message: ms.Evaluated, outer_step: int, *, is_lost: bool = False) -> None:
+        """Record the evaluation result that a learner reported, unless a restore has lost the evaluated weights."""
         if self.evaluator == learner_id:
             self.evaluator = None
         if message.digests:
             self.final.result = message
             if message.loss is None:  # the summary says that it is unknown
                 return
+        elif is_lost:
+            return
         self._last_step = outer_step  # lets the learner train for a while before the next evaluation
         if message.loss is None or message.score is None:
             self._last_step = math.inf

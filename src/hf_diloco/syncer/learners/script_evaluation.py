@@ -12,7 +12,7 @@ from hf_diloco.storage import events
 from hf_diloco.storage.script_results import CurrentStage, ScriptResults, ScriptScore
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.history.best_models import BestModels
-from hf_diloco.syncer.status.scores import describe_best
+from hf_diloco.syncer.status.scores import describe_best, describe_lost
 
 _OTHER_DATA = (
     "The learners evaluate on different data, so their scores may select the wrong best model. Give all of them the "
@@ -143,6 +143,9 @@ class ScriptEvaluations:
         self.announce_best()
 
     def _select(self, score: ScriptScore) -> None:
+        if self._is_better_but_lost(score):
+            self.results = self.results.with_warning(describe_lost(score))
+            return
         if (results := self.results.with_best(score)) == self.results:
             return
         # The events are durable, because the next checkpoint may delete the model that they supersede.
@@ -151,6 +154,12 @@ class ScriptEvaluations:
                 events.BestCheckpoint(host=best.host, output_dir=best.output_dir, score=best), durable=True
             )
         self.results = results
+
+    def _is_better_but_lost(self, score: ScriptScore) -> bool:
+        best = self.results.best_of(score.stage)
+        if best is None or score.value is None or score.model == "final":
+            return False
+        return score.cost < best.cost and self._best_models.has_lost(score.weights)
 
     def _update(self, results: ScriptResults, event: events.Event) -> None:
         if results != self.results:

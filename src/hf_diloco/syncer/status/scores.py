@@ -66,8 +66,18 @@ def describe_best(score: ScriptScore, kept: KeptModel | None, run_dir: Path | No
     if kept is not None:
         lines.append(export_advice(kept, run_dir))
     if score.checkpoint and (kept is None or kept.has_other_buffers or abs(kept.steps_ahead) > _NEAR_STEPS):
-        lines.append(f"The script saved it to {_printable(score.checkpoint)} on {_printable(score.host)}.")
+        lines.append(_saved_by_script(score))
     return lines
+
+
+def describe_lost(score: ScriptScore) -> str:
+    """Name a model that would have become the best one, if a restore had not lost its weights."""
+    text = f"The mirror did not have this model, so it cannot be the run's best one: {describe_score(score)}."
+    return f"{text} {_saved_by_script(score)}" if score.checkpoint else text
+
+
+def _saved_by_script(score: ScriptScore) -> str:
+    return f"The script saved it to {_printable(score.checkpoint)} on {_printable(score.host)}."
 
 
 def export_advice(kept: KeptModel, run_dir: Path) -> str:
