@@ -265,6 +265,13 @@ def test_extension_remembers_the_evaluation_of_the_final_model(run):
     assert base.best_weights(base.history(run.directory.tape)) == (weights,)
 
 
+def test_extension_expects_no_learner_that_a_rollback_or_a_branch_has_dismissed(run):
+    accounts = [{"learner_id": learner_id} for learner_id in (0, 1, 100, 101)]
+    run.stored_facts = {"accounts": accounts, "known_learners": [100], "gone_learners": [101], "final": True}
+    run.save()
+    assert extended(run.directory, latest_run(run.directory), run.run_spec).facts.known_learners == [100, 101]
+
+
 def test_each_stage_keeps_its_lowest_loss(run):
     evaluations = []
     for stage, loss in [("easy", 1.0), ("easy", 2.0), ("hard", 4.0), ("hard", 3.0), ("hard", 5.0)]:

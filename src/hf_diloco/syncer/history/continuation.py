@@ -202,8 +202,11 @@ def branched(parent: RunDirectory, saved: SavedRun, run_id: str, tape_bytes: int
 
 def extended(directory: RunDirectory, final: SavedRun, run_spec: RunSpec, *, has_new_data: bool = False) -> SavedRun:
     """Return the base that reopens a finished run with the length of ``run_spec``. It expects the same learners."""
-    learner_ids = {account["learner_id"] for account in final.facts.accounts}
-    history = replace(final.history_in(directory), known_learners=learner_ids, gone_learners=set())
+    history = final.history_in(directory)
+    # The accounts also have the learners from before a rollback or a branch, whose places others may have taken.
+    members = history.known_learners | history.gone_learners
+    learner_ids = {account["learner_id"] for account in final.facts.accounts} & members
+    history = replace(history, known_learners=learner_ids, gone_learners=set())
     base = _as_new_stage(final.with_spec(run_spec, has_new_data=has_new_data))
     # The final model is evaluated after its checkpoint was written.
     base = replace(base, facts=replace(base.facts, evaluations=[*base.facts.evaluations, *history.evaluations]))
