@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.ancestry import Fork
+from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.evaluated import MAX_CANDIDATES, StoredWeights, best_weights, nearest, stored_in
 from hf_diloco.storage.retention import keep_evaluated, protected_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
@@ -23,8 +25,9 @@ _TOLERATED_RISE = 0.01  # of the evaluation loss, from its lowest value to that 
 class BestModels:
     """Matches evaluations with checkpoints. Must only be used from the event loop thread."""
 
-    def __init__(self, directory: RunDirectory) -> None:
+    def __init__(self, directory: RunDirectory, last_restore: Fork | None = None) -> None:
         self.directory = directory
+        self._last_restore = last_restore
         self._results = ScriptResults()
         self._lowest: list[Evaluation] = []  # of each stage, beginning with the latest
         self._candidates: dict[int, ms.WeightsId] = {}  # by the learner that is evaluating them
@@ -67,6 +70,17 @@ class BestModels:
                 return True
         return False
 
+    def has_lost(self, weights: ms.WeightsId | None) -> bool:
+        """Return whether weights are from before a restore, and no checkpoint has them.
+
+        Their score must not release a best model, because only weights that nobody has evaluated could take its place.
+        """
+        restore = self._last_restore
+        if weights is None or restore is None or not 0 < weights.incarnation < restore.incarnation:
+            return False
+        kept = self.find(weights)
+        return kept is None or not kept.is_exact
+
     def uncover(self) -> None:
         """Release a superseded model whose step also names a better one. Call this if no checkpoint will follow."""
         evaluated = self.directory.evaluated
@@ -84,15 +98,17 @@ class BestModels:
         if weights is None:
             return None
         if self._stored is None:
-            # Commands name a checkpoint by its step, which leads to the first one of that step.
-            self._stored = list({one.outer_step: one for one in reversed(stored_in(self.directory))}.values())
+            self._stored = stored_in(self.directory)
         if (found := nearest(self._stored, weights)) is None:
             return None
+        # Commands name a checkpoint by its step, which leads to the first one of that name.
+        named = next((one for one in self._stored if one.path.name == step_name(found.outer_step)), None)
         return KeptModel(
             checkpoint_step=found.outer_step,
             is_exact=found.holds(weights),
             steps_ahead=found.steps_ahead_of(weights),
             has_other_buffers=found.has_other_buffers,
+            digest=None if named and named.holds(found.weights) else found.weights.digest,
         )
 
     def describe(self, status: Status) -> None:
