@@ -19,7 +19,20 @@ def is_refused(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:29600")
     monkeypatch.setenv("HF_DILOCO_LEARNER_ID", "0")
     redirect_get_last_checkpoint(trainer_utils)
-    return lambda args: trainer_utils.get_last_checkpoint(args.output_dir) is None and bool(os.listdir(args.output_dir))
+
+    def check(args):
+        last_checkpoint = trainer_utils.get_last_checkpoint(args.output_dir)
+        if last_checkpoint is None and len(os.listdir(args.output_dir)) > 0:
+            raise ValueError(f"Output directory ({args.output_dir}) already exists and is not empty.")
+
+    def is_refused(args):
+        try:
+            check(args)
+        except ValueError:
+            return True
+        return False
+
+    return is_refused
 
 
 def arguments(out, *names):
@@ -81,6 +94,13 @@ def test_directory_of_an_existing_trainer_stays(tmp_path, is_refused):
     use_learner_directory(arguments(tmp_path), 0)
     assert is_refused(SimpleNamespace(output_dir=tmp_path))
     assert contents(tmp_path) == {"learner-0"}
+
+
+def test_script_without_the_check_keeps_its_output_dir(tmp_path, is_refused):
+    args = arguments(tmp_path, "learner-0/log.txt", "learner-1/", "best/score.json")
+    before = contents(tmp_path)
+    assert trainer_utils.get_last_checkpoint(args.output_dir) is None
+    assert (Path(args.output_dir), contents(tmp_path)) == (tmp_path, before)
 
 
 def test_nothing_is_hidden_outside_a_run(tmp_path, is_refused, monkeypatch):

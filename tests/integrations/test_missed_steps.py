@@ -10,7 +10,6 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-import safetensors.torch
 import torch
 import yaml
 from test_distributed_data import learner, table
@@ -358,25 +357,18 @@ def test_what_a_replayed_step_switches_on_is_switched_off(stop):
     callback = Profiles(10, stop)
     restart(callback)
     assert not callback.is_running
-    assert callback.ends == [1, 42, *([stop] if stop < 42 else []), 43, 44, 45, 46]
+    assert callback.ends == [1, 42, 43, 44, 45, 46], "a skipped end would overwrite its results"
 
 
-def test_replayed_end_does_not_overwrite_a_snapshot(tmp_path):
-    class Snapshots(Profiles):
-        def on_step_end(self, args, state, control, model, **kwargs):
-            super().on_step_end(args, state, control)
-            if state.global_step in (self.stop, 44):
-                directory = tmp_path / str(state.global_step)
-                directory.mkdir()
-                model.save_pretrained(directory)
-                torch.save(model.state_dict(), directory / "weights.pt")
-                safetensors.torch.save_file(model.state_dict(), directory / "weights.safetensors")
+def test_skipped_end_is_named_and_keeps_what_hooks_may_use(caplog):
+    class Captures(Profiles):
+        def switch(self, is_running):
+            self.is_running, self.activations = is_running, [] if is_running else None
 
-    callback, model = Snapshots(10, 20), torch.nn.Linear(1, 1)
-    model.save_pretrained = lambda directory: (directory / "config.json").touch()
-    restart(callback, model=model)
-    assert not callback.is_running
-    assert [len(list((tmp_path / step).iterdir())) for step in ("20", "44")] == [0, 3]
+    callback = Captures(10, 20)
+    restart(callback)
+    assert (callback.is_running, callback.activations) == (False, [])
+    assert "Captures waits for global_step 20 in on_step_end" in caplog.text
 
 
 def test_replayed_torch_profiler_is_stopped():
@@ -387,16 +379,9 @@ def test_replayed_torch_profiler_is_stopped():
     if is_running:
         callback.switch(False)
     assert (profiler.entered, is_running) == (True, False)
-
-
-def test_ranks_replay_the_same_end_if_only_one_has_switched_something_on():
-    def gather(own):
-        return [own, {("Profiles", 0): Comparisons(equal_at_end={14})} if isinstance(own, dict) else own]
-
-    callback = Profiles(10, 15)
-    callback.switch = bool
-    restart(callback, gather=gather)
-    assert callback.ends.count(15) == 1
+    with torch.profiler.profile() as later:
+        torch.ones(2).sum()
+    assert "aten::sum" in {event.key for event in later.key_averages()}
 
 
 @pytest.mark.parametrize(

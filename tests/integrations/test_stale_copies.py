@@ -111,6 +111,22 @@ def test_copy_at_the_last_step_is_undone(run, caplog, has_buffer, resumes):
     assert caplog.text.count(WARNING) == 1
 
 
+def test_protected_rows_at_the_last_step_are_kept(run, caplog):
+    run, trainer = late_learner(run)
+    name, weight = max(trainer.model.named_parameters(), key=lambda item: item[1].numel())
+    protected = torch.randn(weight[1:].shape, generator=torch.Generator().manual_seed(0))
+
+    class Protects(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            if control.should_training_stop:
+                weight.data[1:] = protected
+
+    trainer.add_callback(Protects())
+    run.train(trainer)
+    assert torch.equal(exported(run)[name][1:], protected)
+    assert WARNING not in caplog.text
+
+
 @pytest.mark.parametrize(("event", "strategy"), [("on_step_end", "steps"), ("on_epoch_end", "epoch")])
 def test_copy_is_undone_if_its_evaluation_stops_training(run, caplog, event, strategy):
     run, trainer = late_learner(run, eval_strategy=strategy, eval_steps=7)

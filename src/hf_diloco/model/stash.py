@@ -99,11 +99,11 @@ class Backup:
             if key not in self._copies:
                 self._copies[key] = self._stash.put(shard)
 
-    def changes(self, names: Container[str]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the old and the new values, on the CPU, of those of the named tensors whose checksum has changed."""
+    def changes(self, names: Container[str]) -> Iterator[tuple[str, Tensor, Tensor]]:
+        """Yield the name, the old and the new values, on the CPU, of each named tensor whose checksum has changed."""
         for key, _, shard in self._taken_shards():
             if key.name in names and key.checksum != checksum(shard):
-                yield self._copies[key](), shard.detach().cpu()
+                yield key.name, self._copies[key](), shard.detach().cpu()
 
     def restore(self, *, trusts_checksums: bool = False, kept: Mapping[str, Sequence[Rows]] | None = None) -> None:
         """Write the copies back, except into the ``kept`` rows of the whole tensors."""

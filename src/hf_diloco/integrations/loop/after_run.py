@@ -34,6 +34,7 @@ from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.refusals import say, say_once
 from hf_diloco.integrations.shared.saves import shares_directory
+from hf_diloco.learner.step_hooks import around_steps
 
 _MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
 
@@ -60,7 +61,7 @@ class AfterRun:
         self._buffers = [(buffer, buffer.clone()) for buffer in setup.model.buffers()]
         self._is_deepspeed = setup.accelerator.distributed_type == DistributedType.DEEPSPEED
         if hasattr(self.inner, "register_step_pre_hook") and not self._is_deepspeed:
-            hooks.callback(self.inner.register_step_pre_hook(self._drop_gradients).remove)
+            hooks.callback(around_steps(self.inner, before=self._drop_gradients))
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
         """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""
@@ -135,7 +136,7 @@ class AfterRun:
         for buffer, value in self._buffers:
             buffer.data.copy_(value)
 
-    def _drop_gradients(self, *_: object) -> None:
+    def _drop_gradients(self) -> None:
         self._restore_buffers()
         for group in self.inner.param_groups:
             for parameter in group["params"]:

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from hf_diloco.integrations.shared.lookahead import requires_empty_directory
+
 if TYPE_CHECKING:
     from transformers import TrainingArguments
 
@@ -123,13 +125,14 @@ def _clear_for_restart(own: Path) -> None:
     """Hide what learners have left in ``output_dir`` from a script that has found no checkpoint there.
 
     Many scripts go on to refuse an ``args.output_dir`` that is not empty. The directories of other learners may be in
-    use, so the arguments already get this learner's directory, whose files are set aside until the Trainer exists.
+    use, so such a script already gets this learner's directory, whose files are set aside until the Trainer exists.
+    Other scripts keep their ``output_dir``, from which they may derive paths of their own.
     """
     entries = list(own.parent.iterdir())
     if not (any(path.match("learner-*") for path in entries) and all(map(_is_made_by_learners, entries))):
         return
     _cleared.add(own.absolute())
-    arguments = _arguments_with(own.parent)
+    arguments = _arguments_with(own.parent) if requires_empty_directory() else []
     with contextlib.suppress(OSError):  # It has files, or another rank was faster.
         if not arguments:
             own.rmdir()

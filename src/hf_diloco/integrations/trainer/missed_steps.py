@@ -6,8 +6,8 @@ checkpoints and the other callbacks follow the run.
 
 Only ``on_step_begin`` is replayed. In the later events, callbacks save, evaluate and record the count, so they need a
 plain integer, and must not overwrite the results of step 10. Those events are replayed only for a callback that has
-itself frozen a parameter. A callback that switches something on in a replayed step, such as a profiler, gets one more
-``on_step_end``, for the first step that it waits for there. It cannot save a model in that event.
+itself frozen a parameter. If a callback switches something on in a replayed step, such as a profiler, and waits for
+the end of a skipped step, it is switched off again.
 
 What a callback writes into the model in a replayed step is undone in the fragments that already have that step. Step 0
 is exempt: every callback sees it, also one that must mask pruned weights at each step.
@@ -20,9 +20,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
-import safetensors.torch
 import torch
 from transformers import TrainerCallback, TrainerState
 from transformers.trainer_callback import CallbackHandler
@@ -31,6 +30,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.trainer.merged_steps import MergedSteps
+from hf_diloco.integrations.trainer.switches import Switches, attributes_of
 from hf_diloco.integrations.trainer.watched_step import Comparisons, WatchedStep, save_plain_steps
 from hf_diloco.model.stash import Backup
 
@@ -115,9 +115,7 @@ class MissedSteps:
         self._keys: dict[int, _Key] = {}
         self._catch_ups: dict[_Key, CatchUp] = {}
         self._comparisons: defaultdict[_Key, Comparisons] = defaultdict(Comparisons)
-        # The callbacks that have switched something on in the current step, and how to send them its end again.
-        self._switched_on: set[_Key] = set()
-        self._step_ends: dict[_Key, Callable[..., None]] = {}
+        self._switched_on: dict[_Key, Switches] = {}  # in the current step
         self._has_begun = False
         # Trainer is in the middle of `on_train_begin`, so that event does not pass through `deliver`.
         self._first_hooks = hooks.enter_context(Hooks())
@@ -136,17 +134,11 @@ class MissedSteps:
         if self._merged is not None:
             self._merged.update()
         # Rank 0 may be the only one to compare the count.
-        ends: defaultdict[_Key, set[int]] = defaultdict(set)
         for of_rank in self._member.data.gather(dict(self._comparisons)):
             for key, comparisons in of_rank.items():
                 self._catch_ups[key].record(comparisons)
-                ends[key] |= comparisons.equal_at_end
-        for key, send in self._step_ends.items():
-            if ends[key]:
-                self._replay_end(key, min(ends[key]), send)
         self._comparisons.clear()
         self._switched_on.clear()
-        self._step_ends.clear()
         self._backup.close()
         for catch_up in self._catch_ups.values():
             if not catch_up.is_done:
@@ -187,8 +179,6 @@ class MissedSteps:
             self._announce(key, catch_up.step)
         if is_first_event or has_frozen:
             count = catch_up.step + num_ended
-        elif num_ended and catch_up.is_exact:
-            self._step_ends[key] = send
         # This covers all events, because `on_step_begin` may only set a flag for a later one.
         may_repeat_edit = is_behind and _has_own_code(callback, event)
         asked = Comparisons()
@@ -198,8 +188,8 @@ class MissedSteps:
                 _send_watched(send, WatchedStep(count, catch_up.step, asked))
             elif is_first_event and catch_up.is_exact:
                 self._send_exact_step(callback, count, send)
-            elif key in self._step_ends and key in self._switched_on:
-                comparisons.equal_at_end = _awaited_ends(send, count, catch_up.step)
+            elif num_ended and not has_frozen and key in self._switched_on:
+                self._send_end_of_window(key, count, send)
             else:
                 # The run has continued beyond an awaited step, for example because the user has resumed it.
                 send(count, may_stop=not catch_up.is_awaited)
@@ -210,15 +200,22 @@ class MissedSteps:
         comparisons.is_incomplete |= asked.is_incomplete or (not is_watched and _has_own_code(callback, event))
 
     def _send_exact_step(self, callback: TrainerCallback, count: int, send: Callable[..., None]) -> None:
-        before = _switches(callback)
+        switches = Switches(callback)
         send(count, may_stop=False)
-        if _switches(callback) - before:
-            self._switched_on.add(self._keys[id(callback)])
+        if switches.find():
+            self._switched_on[self._keys[id(callback)]] = switches
 
-    def _replay_end(self, key: _Key, step: int, send: Callable[..., None]) -> None:
-        self._announce(key, step)
-        with self._undoing_edits(step, "on_step_end"), _without_saves(self.handler.model):
-            send(step + 1, may_stop=False)
+    def _send_end_of_window(self, key: _Key, count: int, send: Callable[..., None]) -> None:
+        """Send ``on_step_end``, and switch off what the callback has just begun if it waits for a skipped end."""
+        asked, first_step, current_step = Comparisons(), self._catch_ups[key].step, count - 1
+        _send_watched(partial(send, may_stop=False), WatchedStep(count, current_step, asked))
+        if skipped := [step for step in asked.equal if first_step <= step < current_step]:
+            self._switched_on[key].switch_off()
+            text = (
+                "%s The callback %s waits for global_step %d in on_step_end, which this process has skipped. The flags "
+                "and the profiler that it switched on at step %d are switched off. To decide yourself, test with >=."
+            )
+            logger.warning(text, self._member, key[0], min(skipped) + 1, first_step)
 
     def _announce(self, key: _Key, step: int) -> None:
         if is_first_rank():
@@ -233,7 +230,7 @@ class MissedSteps:
 
     def _watch_train_begin(self, callback: TrainerCallback) -> None:
         """Hook the event in the instance's dictionary, because a callback may refuse or forward assignments."""
-        attributes, original = _attributes(callback), callback.on_train_begin
+        attributes, original = attributes_of(callback), callback.on_train_begin
         was_attribute = "on_train_begin" in attributes
 
         def unhook() -> None:
@@ -258,23 +255,6 @@ class MissedSteps:
             self._freezers.add(id(callback))
 
 
-def _awaited_ends(send: Callable[..., None], count: int, first_step: int) -> set[int]:
-    """Send ``on_step_end``, and return the earlier steps from ``first_step`` on whose end the callback waits for."""
-    asked, current_step = Comparisons(), count - 1
-    _send_watched(partial(send, may_stop=False), WatchedStep(count, current_step, asked))
-    return {step for step in asked.equal if first_step <= step < current_step}
-
-
-@contextmanager
-def _without_saves(model: Any) -> Iterator[None]:
-    """Skip the usual ways to save a model, which would replace the snapshot of an earlier step with later weights."""
-    with Hooks() as hooks:
-        for target, name in ((torch, "save"), (safetensors.torch, "save_file"), (model, "save_pretrained")):
-            if hasattr(target, name):
-                hooks.override(target, name, lambda *_, **__: None)
-        yield
-
-
 def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:
     """Send an event, and send it again with a plain integer if a library such as msgspec rejects the count's type."""
     with Hooks() as hooks:
@@ -289,24 +269,8 @@ def _send_watched(send: Callable[[int], None], count: WatchedStep) -> None:
 
 def _listed_steps(callback: TrainerCallback) -> list[int]:
     """Return the integers that a callback holds in sets or as keys, because a lookup compares only their hashes."""
-    tables = [value for value in _attributes(callback).values() if isinstance(value, Mapping | Set)]
+    tables = [value for value in attributes_of(callback).values() if isinstance(value, Mapping | Set)]
     return [key for table in tables for key in table if type(key) is int]
-
-
-def _switches(callback: TrainerCallback) -> set[str]:
-    """Name the attributes of a callback that are neither None nor False, and PyTorch's profiler if it is running."""
-    names = {name for name, value in _attributes(callback).items() if value is not None and value is not False}
-    if torch._C._autograd._profiler_enabled():
-        names.add("torch.profiler")
-    return names
-
-
-def _attributes(callback: TrainerCallback) -> dict[str, Any]:
-    """Return the dictionary of a callback, or an empty one if it has only slots."""
-    try:
-        return cast(dict[str, Any], object.__getattribute__(callback, "__dict__"))
-    except AttributeError:
-        return {}
 
 
 def acts_on_steps(callback: TrainerCallback) -> bool:

@@ -4,7 +4,8 @@ Such a copy, for example a moving average, has not followed the earlier steps, a
 weights. A callback may swap it in for an evaluation. It is undone if it lasts until the learner's last upload.
 
 An edit differs from a copy in its values. Pruning, clipping, scaling and rounding keep the order of the weights that
-they change, whereas the weights of another step do not. An edit that changes the order, such as noise, is undone too.
+they change, whereas the weights of another step do not. An edit that changes the order, such as noise, is undone too,
+unless it spares some rows of each tensor, as a callback does that protects the embeddings of the old vocabulary.
 """
 
 from __future__ import annotations
@@ -77,8 +78,17 @@ class StaleCopies:
         self._backup.close()
 
     def _holds_copy(self) -> bool:
-        changes = self._backup.changes(self._member.parameters.shapes)
-        return self._on_any_rank(not all(keeps_order(before, after) for before, after in changes))
+        reordered: set[str] = set()
+        partly_changed: set[str] = set()
+        for name, before, after in self._backup.changes(self._member.parameters.shapes):
+            if not keeps_order(before, after):
+                reordered.add(name)
+            if before.dim() > 1 and (before == after).flatten(1).all(dim=1).any():
+                partly_changed.add(name)
+        for reordered_on_rank, partly_changed_on_rank in self._member.data.gather((reordered, partly_changed)):
+            reordered = reordered | reordered_on_rank
+            partly_changed = partly_changed | partly_changed_on_rank
+        return bool(reordered - partly_changed)
 
     def _on_any_rank(self, value: bool) -> bool:
         return any(self._member.data.gather(value))

@@ -19,13 +19,11 @@ class Comparisons:
     Attributes:
         equal: The steps that it has tested for equality.
         below: The steps before which it behaves differently, as in ``if step < 10: return``.
-        equal_at_end: The skipped steps whose end it has tested for equality, after switching something on.
         is_incomplete: Whether it may have made further comparisons, with a plain integer or through a lookup.
     """
 
     equal: set[int] = field(default_factory=set)
     below: set[int] = field(default_factory=set)
-    equal_at_end: set[int] = field(default_factory=set)
     is_incomplete: bool = False
 
 
