@@ -113,7 +113,7 @@ def _cli() -> Iterator[str]:
 def _metrics() -> Iterator[str]:
     yield "# Metrics"
     yield "## Learner metrics"
-    yield "These appear in Trainer's logs and in `DiLoCo.metrics()`."
+    yield "These appear in Trainer's log history and trackers, and in `DiLoCo.metrics()`."
     yield (inspect.getdoc(Counters.metrics) or "").partition("\n\n")[2].replace("``", "`")
     yield (
         "`diloco/bytes_sent` and `diloco/bytes_received` count the payloads of the process. In evaluation logs, "

@@ -50,10 +50,10 @@ def linear(optimizer, num_steps=NUM_EPOCHS * PER_EPOCH):
 class Script:
     """The training objects of a simulated user script, which records the examples it trains on."""
 
-    def __init__(self, accelerator, make_scheduler=linear):
+    def __init__(self, accelerator, make_scheduler=linear, wrap_optimizer=lambda optimizer: optimizer):
         self.accelerator = accelerator
         model = make_model()
-        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        optimizer = wrap_optimizer(torch.optim.AdamW(model.parameters(), lr=0.01))
         self.eval_loader, self.model, self.optimizer, self.loader, self.scheduler = accelerator.prepare(
             DataLoader(range(8), BATCH_SIZE),
             model,
@@ -246,6 +246,25 @@ def test_run_length_is_logged_and_extra_steps_are_ignored(run, accelerator, caps
     assert message in capsys.readouterr().err
     assert_holds_global(run, script.model)
     assert script.model[1].num_batches_tracked == run.syncer.status()["learners"][0]["steps"]
+
+
+class Delegating(torch.optim.Optimizer):
+    """Skips the constructor of its base class, as Lookahead wrappers do, and therefore has no step hooks."""
+
+    def __init__(self, base):
+        self.param_groups, self.defaults, self.state = base.param_groups, base.defaults, base.state
+        self.zero_grad, self.state_dict, self.load_state_dict = base.zero_grad, base.state_dict, base.load_state_dict
+        self._base = base
+
+    def step(self, closure=None):
+        self._base.step(closure)
+
+
+def test_extra_steps_of_an_optimizer_without_hooks_are_ignored(run, accelerator):
+    run = run()
+    script = Script(accelerator(run, length={"total_steps": 7}), wrap_optimizer=Delegating)
+    epochs(script)
+    assert_holds_global(run, script.model)
 
 
 def assert_rejected(capsys, train, message):

@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 
 UNBOOSTED_SIZE = 0.02  # Smaller updates are boosted, and larger ones may be damped.
 MIN_RATE_FACTOR = 0.5
-# Damping begins only when the factor would be this low, at a size of 0.057, and ends at a size of 0.022. A run whose
-# updates stay smaller, as in most fine-tuning, is limited by the length of its steps, and would lose from a lower rate.
+# Damping begins only when the factor would be this low, at a size of 0.057. A run whose updates stay smaller, as in
+# most fine-tuning, is limited by the length of its steps, and would lose from a lower rate. The factor then moves in
+# discrete levels (protocol/syncer/damping_control.py), and returns to 1 at a size of 0.022.
 FIRST_RATE_FACTOR = 2**-0.75
 BOOST_EXPONENT = 0.22  # fitted to DPO of an adapter at a low rate, whose margin is very sensitive to it
 # The inner optimizer already averages over 10 to 20 steps, so merges that are closer together get less momentum.
@@ -76,7 +77,7 @@ class DefaultRule(Rule):
         """Take the step for updates that were trained at the script's own rate.
 
         B = √(0.02 / size), between 1 and min(M^0.22, 2 - 1 / √M)
-        Δ ← orthogonalize(Δ)
+        Δ ← orthogonalize(Δ)                 This includes embeddings.
         b ← μ b + Δ                          μ = (1 - 1 / √M) · min(steps / 24, 1)
         Θ ← Θ - B ‖Δ‖ φ(Δ + μ b)
         """
