@@ -6,7 +6,7 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.hangs import only_stalled_remain
+from hf_diloco.protocol.syncer.hangs import Hangs, only_stalled_remain
 from hf_diloco.protocol.syncer.member_states import Event, Instruction
 from hf_diloco.protocol.syncer.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
@@ -66,6 +66,14 @@ def test_long_evaluation_is_kept_until_it_hangs(monkeypatch, step_seconds, limit
     assert run.hangs.notes(run.now) == {0: "hung: no progress for 2000 s"}
     run.rounds.review(0, run.now)
     assert run.hangs.notes(run.now) == {}
+
+
+@pytest.mark.parametrize(("step_seconds", "limit"), [(1, 300), (100, 1000)])
+def test_first_step_may_take_as_long_as_ten_of_the_other_learners(step_seconds, limit):
+    new = Member(0, "a", [], instruction=Instruction.TRAIN, alive_at=0.0)
+    hangs = Hangs({0: new, 1: Member(1, "b", [], progressed_at=0.0, step_seconds=step_seconds)})
+    hangs.record_progress(0, 0.0)
+    assert [hangs.check(limit - 1), hangs.check(limit)] == [{}, {0: limit}]
 
 
 def test_export_waits_for_working_learners_only(monkeypatch):

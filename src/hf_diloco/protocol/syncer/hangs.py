@@ -43,13 +43,20 @@ class Hangs:
             if member.is_hung or not (is_stalled(member, now) or owes_heartbeats(member)):
                 continue
             seconds = now - self._alive_at.setdefault(learner_id, now)
-            if seconds >= member.timeout(HUNG_SECONDS):
+            if seconds >= hang_timeout(member, self._members):
                 found[learner_id] = seconds
         return found
 
     def notes(self, now: float) -> dict[int, str]:
         """Return the status note of each hung learner."""
         return {who: f"hung: no progress for {now - self._alive_at[who]:.0f} s" for who in self.hung}
+
+
+def hang_timeout(member: Member, members: Mapping[int, Member]) -> float:
+    """Return how long a learner may show no progress. Until it has taken a step, the slowest learner's steps count."""
+    if member.progressed_at is not None:
+        return member.timeout(HUNG_SECONDS)
+    return max(one.timeout(HUNG_SECONDS) for one in (member, *members.values()))
 
 
 def owes_heartbeats(member: Member) -> bool:

@@ -16,7 +16,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
 from hf_diloco.protocol.syncer.deliveries import Deliveries
 from hf_diloco.protocol.syncer.ending import LONG_PAUSE_SECONDS, Ending, RunPhase
-from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS, owes_heartbeats
+from hf_diloco.protocol.syncer.hangs import hang_timeout, owes_heartbeats
 from hf_diloco.protocol.syncer.member_states import (
     FINISHED,
     LINKED,
@@ -117,7 +117,7 @@ class Waits:
         if self._members.lacks_quorum(now):
             yield Wait(None, WaitReason.QUORUM)
         for member in self._possible_end.awaited(self._workload.share()):
-            yield Wait(member.learner_id, WaitReason.END_OF_EPOCH, _hangs_at(member))
+            yield Wait(member.learner_id, WaitReason.END_OF_EPOCH, self._hangs_at(member))
         activities = {member.activity for member in self._members.resting}
         for_held_work = list(self._for_held_work(activities, now))
         yield from for_held_work
@@ -131,10 +131,10 @@ class Waits:
         if Activity.OUT_OF_DATA in resting:
             for wait in self._workload.recorded.data.waits:
                 if wait.learner_id is not None and wait.learner_id in self._members:
-                    yield wait._replace(until=min(wait.until, _hangs_at(self._members[wait.learner_id])))
+                    yield wait._replace(until=min(wait.until, self._hangs_at(self._members[wait.learner_id])))
         if Activity.STANDING_BY in resting:
             for member in self._deliveries.at_risk(now):
-                until = _hangs_at(member) if member.connection in LINKED else self._reconnects_by(member)
+                until = self._hangs_at(member) if member.connection in LINKED else self._reconnects_by(member)
                 yield Wait(member.learner_id, WaitReason.DELIVERY, until)
 
     # From then until the final merges
@@ -184,7 +184,7 @@ class Waits:
         for member in self._members.present:
             unapplied = (index for index, held in enumerate(member.fragments) if held.awaits_merge)
             if member.can_help and (member.requests or not all(map(member.has_delivered, unapplied))):
-                yield Wait(member.learner_id, WaitReason.FINAL_UPDATES, _hangs_at(member))
+                yield Wait(member.learner_id, WaitReason.FINAL_UPDATES, self._hangs_at(member))
 
     def _after_save(self, member: Member, now: float) -> Wait:
         """Wait until a learner has the final parameters and has left."""
@@ -195,9 +195,13 @@ class Waits:
             deadlines.append(max(self._reconnects_by(member), member.awaited_until))
         downloads_by = self._downloads_by(member)
         is_unresponsive = member.hangs(now) or member.standing is Standing.UNSTEADY
-        deadlines.append(downloads_by if is_unresponsive else max(downloads_by, _hangs_at(member)))
+        deadlines.append(downloads_by if is_unresponsive else max(downloads_by, self._hangs_at(member)))
         reason = WaitReason.EXIT if member.instruction in RELEASED else WaitReason.DOWNLOAD
         return Wait(member.learner_id, reason, min(deadlines))
+
+    def _hangs_at(self, member: Member) -> float:
+        """Return when a connected learner is set aside if its heartbeats stop. See hangs.py."""
+        return member.heard_at + hang_timeout(member, self._members) if owes_heartbeats(member) else math.inf
 
     def _downloads_by(self, member: Member) -> float:
         active_at = max(self._ending.saved_at, member.applied_at)
@@ -211,8 +215,3 @@ class Waits:
 
 def _continues_by(member: Member) -> float:
     return member.heard_at + member.timeout(RETURN_SECONDS)
-
-
-def _hangs_at(member: Member) -> float:
-    """Return when a connected learner is set aside if its heartbeats stop. See hangs.py."""
-    return member.heard_at + member.timeout(HUNG_SECONDS) if owes_heartbeats(member) else math.inf
