@@ -40,8 +40,8 @@ class Switches:
                 self._attributes[name] = False if value is True else None
         if self._has_started_profiler and _is_profiling():
             with private_names():
-                torch.autograd._disable_profiler()
-                torch.autograd.profiler._run_on_profiler_stop()
+                torch.autograd._disable_profiler()  # type: ignore[attr-defined]
+                torch.autograd.profiler._run_on_profiler_stop()  # type: ignore[no-untyped-call]
 
 
 def attributes_of(callback: TrainerCallback) -> dict[str, Any]:
