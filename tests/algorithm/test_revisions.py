@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from support.merge_scenarios import stored
 
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.given_settings import changed_before_training, changed_on_resume
@@ -53,17 +54,17 @@ def test_run_publishes_and_recovers_its_own_encoding(config, wire_format, encodi
     assert torch.equal(recovered.published[0], state.published[0])
 
 
-@pytest.mark.parametrize(("config", "revision"), [(OLD, 1), (NEW, 3)])
+@pytest.mark.parametrize(("config", "revision"), [(OLD, 1), (NEW, 4)])
 def test_run_keeps_its_revision_once_it_has_trained(config, revision):
     resumed = changed_on_resume(config, {"wire_format": "auto", "merge": "auto"})
     assert config_from_stored(config_to_dict(resumed)).revision == revision
     assert replace(config, preset="low-bandwidth").revision == revision
-    assert changed_before_training(config, {}).revision == 3
+    assert changed_before_training(config, {}).revision == 4
 
 
-@pytest.mark.parametrize("revision", [0, 4, "2"])
+@pytest.mark.parametrize("revision", [0, 5, "2"])
 def test_unknown_revision_is_refused(revision):
-    with pytest.raises(ConfigError, match="revision must be between 1 and 3"):
+    with pytest.raises(ConfigError, match="revision must be between 1 and 4"):
         config_from_stored({"revision": revision})
 
 
@@ -82,8 +83,11 @@ def test_formats_on_fast_links(config, num_parameters, num_learners, expected):
     assert (plan.uploads[0].wire_format, plan.download_format) == expected
 
 
-@pytest.mark.parametrize(("config", "step", "has_momentum"), [(NEW, 239, False), (NEW, 240, True), (OLD, 80, True)])
-def test_momentum_begins_after_six_intervals(config, step, has_momentum):
+@pytest.mark.parametrize(
+    ("config", "step", "has_momentum"),
+    [(NEW, 119, False), (NEW, 120, True), (stored(3), 239, False), (stored(3), 240, True), (OLD, 80, True)],
+)
+def test_momentum_begins_after_the_early_intervals(config, step, has_momentum):
     changes = []
     for seed in (1, 2):
         state = GlobalState(LAYOUT, config)

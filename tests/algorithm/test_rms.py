@@ -1,5 +1,7 @@
 """Tests for the default merge rule, in the reference implementation and in the kernels."""
 
+import math
+
 import peft
 import pytest
 import torch
@@ -8,6 +10,8 @@ from torch import nn
 from torch.nn.functional import normalize
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.rules.base import Context
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.kernels.fused import FusedArithmetic
@@ -20,8 +24,9 @@ from hf_diloco.storage.run_spec import RunSpec
 pytestmark = pytest.mark.fast
 
 SINGULAR_VALUES = torch.tensor([10.0] + [1.0] * 31)
-FULL_BOOST = 4**0.22  # of four learners
-BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.01, FULL_BOOST), (0.012, 1.29099), (0.019, 1.02598), (0.021, 1), (1, 1)]
+FULL_BOOST, ADAPTER_BOOST = 4**0.16, 4**0.22  # of four learners
+BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.048, FULL_BOOST), (0.05, 1.23646), (0.085, 1), (0.14, 0.81906), (0.15, 0.8)]
+ADAPTER_BOOST_BY_SIZE = [(0.01, ADAPTER_BOOST), (0.012, 1.29099), (0.019, 1.02598), (0.021, 1), (1, 1)]
 
 
 @pytest.fixture(params=[Arithmetic(), FusedArithmetic(Pool(1))], ids=lambda one: one.name)
@@ -38,12 +43,14 @@ def merged(arithmetic, updates, weights=(1, 1, 1, 1)):
 
 
 def orthogonalized(boost):
-    return torch.maximum(boost**0.5 * SINGULAR_VALUES, boost * SINGULAR_VALUES.square().mean().sqrt())
+    return torch.maximum(min(boost ** (2 / 3), boost) * SINGULAR_VALUES, boost * SINGULAR_VALUES.square().mean().sqrt())
 
 
-def outer_step(arithmetic, layout, value, update, num_learners=4, **settings):
+def outer_step(arithmetic, layout, value, update, num_learners=4, num_steps=24, damping=None, **settings):
+    """Return a first step, which has no momentum."""
     moved = value.clone()
-    OuterSteps(moved, layout, SyncerConfig(**settings), arithmetic).step(update, num_learners)
+    outer = OuterSteps(moved, layout, SyncerConfig(**settings), arithmetic)
+    outer.step(update, num_learners, num_steps=num_steps, outer_step=num_steps, damping=damping)
     return value - moved
 
 
@@ -80,7 +87,7 @@ def test_boost_falls_with_the_size_of_the_matrices_update(arithmetic, size, boos
     torch.testing.assert_close(step[:-128].view(32, 128).diag(), orthogonalized(boost), rtol=1e-4, atol=0)
 
 
-@pytest.mark.parametrize(("size", "boost"), BOOST_BY_SIZE)
+@pytest.mark.parametrize(("size", "boost"), ADAPTER_BOOST_BY_SIZE)
 def test_adapter_is_boosted_as_a_whole_by_its_own_size(arithmetic, size, boost):
     layout = FragmentLayout.build({"factor": (32, 128), "head": (32, 128)}, 1, adapters=["factor"])
     update = (SINGULAR_VALUES[:, None] * torch.eye(32, 128)).flatten()
@@ -91,24 +98,86 @@ def test_adapter_is_boosted_as_a_whole_by_its_own_size(arithmetic, size, boost):
 
 
 @pytest.mark.parametrize(
-    ("num_learners", "outer_boost", "expected"), [(4, 0, 1), (4, 2, 2 * FULL_BOOST - 1), (8, 1, 8**0.22), (16, 1, 1.75)]
+    ("num_learners", "outer_boost", "size", "expected"),
+    [
+        (4, 0, 0.001, 1),
+        (4, 0, 0.5, 1),
+        (4, 2, 0.001, 2 * FULL_BOOST - 1),
+        (4, 9, 0.5, 0.8),
+        (16, 1, 0.001, 16**0.16),
+        (100, 1, 0.001, 1.9),
+    ],
 )
-def test_boost_follows_its_setting_and_stays_below_two(arithmetic, num_learners, outer_boost, expected):
+def test_boost_follows_its_setting_and_stays_below_two(arithmetic, num_learners, outer_boost, size, expected):
     layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
-    step = outer_step(arithmetic, layout, value, value / 1000, num_learners, outer_boost=outer_boost)
-    torch.testing.assert_close(step, expected * value / 1000)
+    step = outer_step(arithmetic, layout, value, size * value, num_learners, outer_boost=outer_boost)
+    torch.testing.assert_close(step, expected * size * value)
 
 
-@pytest.mark.parametrize(("num_steps", "momentum"), [(0, 0.0), (6, 0.125), (23, 0.479), (24, 0.5), (100, 0.5)])
-def test_momentum_grows_with_the_steps_since_the_previous_merge(num_steps, momentum):
-    state = GlobalState(FragmentLayout.build({"bias": (2,)}, 1), SyncerConfig(num_fragments=1), 1)
+@pytest.mark.parametrize("num_steps", [6, 24, 96])
+def test_boost_of_a_random_walk_does_not_depend_on_the_interval(arithmetic, num_steps):
+    layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
+    update = 0.06 * math.sqrt(num_steps / 24) * value
+    torch.testing.assert_close(outer_step(arithmetic, layout, value, update, num_steps=num_steps), 1.14950 * update)
+
+
+@pytest.mark.parametrize(("rate_factor", "gain"), [(0.999, 1.00125), (0.841, 1.24168), (0.5, 2.37841)])
+def test_damped_step_makes_up_for_the_rate(arithmetic, rate_factor, gain):
+    """At the script's own rate, each of these updates would have the size that gets no boost."""
+    layout = FragmentLayout.build({"matrix": (32, 128), "norm": (128,)}, 1)
+    unit = torch.cat([torch.eye(32, 128).flatten(), torch.ones(128)])
+    step = outer_step(arithmetic, layout, unit / 0.085, rate_factor * unit, damping=Damping(rate_factor, 32))
+    torch.testing.assert_close(step, torch.cat([gain * rate_factor * unit[:-128], unit[-128:]]), rtol=1e-4, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "cosine", "share"),
+    [(24, -1, 1), (24, 0.24, 1), (24, 0.4, 0.64), (24, 0.85, 0.04), (8, 0.49, 1), (8, 0.75, 0.25), (0, 1, 1e-6)],
+)
+def test_only_the_noise_of_an_update_counts_for_its_size(arithmetic, num_steps, cosine, share):
+    layout = FragmentLayout.build({"bias": (2,)}, 1)
+    optimizer = OuterSteps(torch.tensor([6.0, 8]), layout, SyncerConfig(), arithmetic).optimizer
+    optimizer.load_state_dict({"momentum": torch.tensor([3.0, 0])})
+    update = torch.tensor([cosine, math.sqrt(1 - cosine**2)])
+    descent = optimizer.step(arithmetic, update, Context(num_learners=4, num_steps=num_steps))
+    assert descent.update_size == pytest.approx(share / 10, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("first_step", "num_steps", "rate_factor", "momentum"),
+    [
+        (500, 0, 1, 0),
+        (500, 6, 1, 0.0875),
+        (500, 24, 1, 0.35),
+        (500, 100, 1, 0.35),
+        (500, 24, 0.5, 0.525),
+        (47, 24, 1, 0),
+        (48, 24, 1, 0.35),
+    ],
+)
+def test_momentum_grows_with_the_interval_and_the_damping(first_step, num_steps, rate_factor, momentum):
+    state = GlobalState(FragmentLayout.build({"bias": (2,)}, 1), SyncerConfig(num_fragments=1, outer_boost=0), 1)
     state.set_initial(0, torch.zeros(2))
-    updates = dict.fromkeys(range(4), "")
-    state.merge(0, torch.tensor([1.0, 0]), Version(1, 500), updates)
+    updates, damping = dict.fromkeys(range(4), ""), Damping(rate_factor, 32) if rate_factor < 1 else None
+    state.merge(0, torch.tensor([1.0, 0]), Version(1, first_step), updates)
     before = state.values[0].clone()
-    state.merge(0, torch.tensor([0, 1.0]), Version(1, 500 + num_steps), updates)
-    expected = normalize(torch.tensor([momentum**2, 1 + momentum]), dim=0)
-    torch.testing.assert_close(before - state.values[0], expected, rtol=0, atol=1e-3)
+    state.merge(0, torch.tensor([0, rate_factor * 1.0]), Version(1, first_step + num_steps), updates, damping=damping)
+    step = before - state.values[0]
+    torch.testing.assert_close(normalize(step, dim=0), normalize(torch.tensor([momentum**2, 1.0 + momentum]), dim=0))
+
+
+@pytest.mark.parametrize(
+    ("settings", "noise_gain", "lasting_gain"),
+    [({}, FULL_BOOST, 1.1343 * FULL_BOOST), ({"outer_boost": 0}, 0.9352, 1.0608)],  # The latter keeps a length of √2.
+)
+def test_momentum_lengthens_only_a_lasting_direction(arithmetic, settings, noise_gain, lasting_gain):
+    value = torch.full((21,), 100.0)
+    outer = OuterSteps(value, FragmentLayout.build({"bias": (21,)}, 1), SyncerConfig(**settings), arithmetic)
+    for noise in torch.eye(20):
+        before = value.clone()
+        outer.step(torch.cat([noise, torch.ones(1)]), 4, num_steps=24)
+    step = before - value
+    assert (float(step[:-1].norm()), float(step[-1])) == pytest.approx((noise_gain, lasting_gain), abs=2e-4)
 
 
 def test_adapter_does_not_follow_its_earlier_updates(arithmetic):
@@ -117,7 +186,7 @@ def test_adapter_does_not_follow_its_earlier_updates(arithmetic):
     outer = OuterSteps(value, layout, SyncerConfig(), arithmetic)
     for update in torch.eye(2, 128):
         outer.step(update / 100, 4)
-    assert value[:3].tolist() == pytest.approx([1 - FULL_BOOST / 100] * 2 + [1])
+    assert value[:3].tolist() == pytest.approx([1 - ADAPTER_BOOST / 100] * 2 + [1])
 
 
 @pytest.mark.parametrize("rank", [1, 16])

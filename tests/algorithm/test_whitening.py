@@ -6,13 +6,12 @@ import pytest
 import torch
 from support.merge_scenarios import stored
 
-from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.matrix_shapes import typical_width
 from hf_diloco.algorithm.merged_update import MergedUpdate
 from hf_diloco.algorithm.rules.base import Context
-from hf_diloco.algorithm.rules.default import DefaultRule
+from hf_diloco.algorithm.rules.retired import RmsRevision3
 from hf_diloco.algorithm.threads import run_tasks
 from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import FragmentLayout
@@ -36,10 +35,10 @@ def whitened(tensor, block_rows=1000, name="weight", map_tasks=map):
     return step.view_as(tensor)
 
 
-def by_svd(block, gain=2):
+def by_svd(block, gain=2, min_gain=0.5):
     left, values, right = torch.linalg.svd(block.double(), full_matrices=False)
     squares = values.square() / values.square().mean()
-    return ((left * values * (0.5 + (gain - 0.5) * 1.2 / (squares + 0.2))) @ right).float()
+    return ((left * values * (min_gain + (gain - min_gain) * 1.2 / (squares + 0.2))) @ right).float()
 
 
 def assert_close(found, expected):
@@ -99,11 +98,11 @@ def test_threads_of_a_pool_use_one_thread_each(has_run_pytorch):
 
 
 def damp_vector_(delta, buffer, rate_factor, num_steps):
-    """Run the stages of a damped step on a vector, which whitening leaves as it is."""
+    """Run the damped step of release 0.12 on a vector, which whitening leaves as it is."""
     layout = FragmentLayout.build({"bias": delta.shape}, 1)
     update = MergedUpdate(layout.fragments[0], delta, torch.ones_like(delta), buffer, Arithmetic())
     context = Context(num_learners=4, num_steps=num_steps, damping=Damping(rate_factor, 64))
-    DefaultRule(update.fragment, layout, stored(revision=3)).step(update, context)
+    RmsRevision3(update.fragment, layout, stored(revision=3)).step(update, context)
 
 
 @pytest.mark.parametrize("earlier_length", [1e-3, 1e3])
@@ -124,13 +123,17 @@ def test_zero_update_stays_zero():
 
 @pytest.mark.parametrize("arithmetic", [Arithmetic.name, "fused-1"])
 @pytest.mark.parametrize("num_learners", [1, 4])
-def test_merge_takes_its_share_of_the_whitened_step_unless_one_learner_is_left(arithmetic, num_learners):
+@pytest.mark.parametrize(("revision", "boost", "gain"), [(3, 1, 2), (4, 0.8, 2**1.25)])
+def test_merge_takes_its_share_of_the_whitened_step_unless_one_learner_is_left(
+    arithmetic, num_learners, revision, boost, gain
+):
     update = skewed(64, 96)
-    state = GlobalState(FragmentLayout.build({"weight": update.shape}, 1), SyncerConfig())
+    state = GlobalState(FragmentLayout.build({"weight": update.shape}, 1), stored(revision))
     state.arithmetic = recorded_arithmetic(arithmetic)
     shares = Shares(num_learners, step_scale=0.5)
     state.merge(0, update.flatten().clone(), Version(1, 24), {0: ""}, shares, damping=Damping(0.5, 64))
-    assert_close(state.values[0].view_as(update), -0.5 * (by_svd(update) if num_learners > 1 else update))
+    expected = boost * by_svd(update, gain, 1 / gain) if num_learners > 1 else update
+    assert_close(state.values[0].view_as(update), -0.5 * expected)
 
 
 def test_width_is_that_of_most_parameters():

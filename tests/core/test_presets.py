@@ -43,11 +43,11 @@ def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
     ("given", "num_learners", "length"),
     [
         ({}, 1, 1.0),
-        ({}, 4, 4**0.22),
+        ({}, 4, 4**0.16),
         ({"outer_lr": 1.0}, 4, 1.0),
         ({"preset": "paper", "outer_momentum": 0.0}, 4, 0.7),
         ({"preset": "low-bandwidth"}, 1, 1.0),
-        ({"preset": "low-bandwidth"}, 4, 4**0.22),
+        ({"preset": "low-bandwidth"}, 4, 4**0.16),
         ({"preset": "low-bandwidth"}, 100, 1.9),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, 4, 0.5),
         ({"outer_boost": 2, "outer_lr": 0.4}, 4, 0.8),
@@ -56,7 +56,7 @@ def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
 def test_outer_step_size_depends_on_settings(given, num_learners, length):
     layout, value = FragmentLayout.build({"bias": (3,)}, 1), torch.tensor([0, 0, 1e4])
     update = torch.tensor([1.0, 1, 0])  # small enough for the whole boost
-    OuterSteps(value, layout, SyncerConfig(**given)).step(update, num_learners)
+    OuterSteps(value, layout, SyncerConfig(**given)).step(update, num_learners, num_steps=24, outer_step=24)
     assert value.tolist() == pytest.approx([-length, -length, 1e4])
 
 

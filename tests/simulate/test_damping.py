@@ -61,7 +61,7 @@ class Wandering:
 
 
 class Run(VirtualRun):
-    def __init__(self, *sizes, num_learners=4, step_seconds=1.0, stands_for=None, revision=3, model=(), **settings):
+    def __init__(self, *sizes, num_learners=4, step_seconds=1.0, stands_for=None, revision=4, model=(), **settings):
         config = SyncerConfig(total_steps=NUM_STEPS, sync_every=INTERVAL, num_fragments=2, **settings)
         config = config_from_stored(config_to_dict(config) | {"revision": revision})
         models = [Wandering(seed, sizes, **dict(model)) for seed in range(num_learners)]
@@ -88,10 +88,20 @@ class Run(VirtualRun):
         return [merge["damping"][1] for merge in self.merges if merge.get("damping")]
 
 
-@pytest.mark.parametrize(("size", "factors"), [(0.003, [1]), (0.05, [1]), (0.064, [0.5, 0.595]), (LARGE, [0.5])])
-def test_rate_falls_only_for_large_updates(size, factors):
-    """A size of 0.064 asks for 0.56, which is within the hysteresis of two levels."""
-    run = Run(size).finished()
+@pytest.mark.parametrize(
+    ("revision", "size", "factors"),
+    [
+        *((4, size, [1]) for size in (0.003, 0.023)),
+        (4, 0.029, [0.841]),
+        (4, 0.04, [0.707]),
+        (4, LARGE, [0.5]),
+        *((3, size, [1]) for size in (0.003, 0.05)),
+        (3, 0.064, [0.5, 0.595]),  # This asks for 0.56, which is within the hysteresis of two levels.
+        (3, LARGE, [0.5]),
+    ],
+)
+def test_rate_falls_only_for_large_updates(revision, size, factors):
+    run = Run(size, revision=revision).finished()
     assert min(run.factors) == run.factors[-1] in factors
     assert bool(run.block_rows) == bool(run.status.damping) == (factors != [1])
     assert run.status.merges_damped == len(run.block_rows)

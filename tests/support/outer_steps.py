@@ -13,6 +13,6 @@ class OuterSteps:
         self._value = value
         self._arithmetic = arithmetic or Arithmetic()
 
-    def step(self, update, num_learners):
-        descent = self.optimizer.step(self._arithmetic, update.clone(), Context(num_learners))
+    def step(self, update, num_learners, **context):
+        descent = self.optimizer.step(self._arithmetic, update.clone(), Context(num_learners, **context))
         self._arithmetic.descend_and_publish(self._value, descent.terms, self._value.clone(), "bf16")

@@ -78,7 +78,9 @@ _SHORT = Recipe("adamw", 0.015, num_steps=240, batch_size=12, family="Tiny OPT",
 
 
 def _job(recipe: Recipe, num_machines: int = 4, **options: Any) -> Job:
-    defaults = {"accumulation": num_machines, "step_seconds": STEP_SECONDS, "num_fragments": NUM_FRAGMENTS}
+    # On a slow link, a larger fragment would also arrive later.
+    num_fragments = "auto" if options.get("links") == "home" else NUM_FRAGMENTS
+    defaults = {"accumulation": num_machines, "step_seconds": STEP_SECONDS, "num_fragments": num_fragments}
     return Job(recipe, num_machines, **defaults | options)
 
 

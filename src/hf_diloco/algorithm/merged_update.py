@@ -7,6 +7,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
@@ -38,16 +39,23 @@ class MergedUpdate:
     momentum: Tensor | None
     arithmetic: Arithmetic
 
-    def relative_norm(self, parts: Sequence[FragmentSlice]) -> float:
-        """Estimate ‖Δ‖ / ‖Θ‖ over some of the fragment's tensors. The result is finite and positive."""
-        # An even stride would keep hitting the same few columns of a matrix.
-        stride = (sum(part.num_parameters for part in parts) // _NUM_SAMPLES) | 1
-        sampled = np.concatenate([part.offset + np.arange(0, part.num_parameters, stride) for part in parts])
+    def relative_norm(self, parts: Sequence[FragmentSlice] = ()) -> float:
+        """Estimate ‖Δ‖ / ‖Θ‖ over some tensors, by default the matrices. The result is finite and positive."""
+        parts = parts or self._matrices()
+        return math.sqrt(_squares(_sample(self.delta, parts)) / _squares(_sample(self.value, parts)))
 
-        def squares(flat: Tensor) -> float:
-            return max(float(np.square(flat.numpy(force=True)[sampled], dtype=np.float64).sum()), 1e-100)
+    def cosine_with_momentum(self) -> float:
+        """Estimate the cosine between Δ and b over the matrices. It is 0 if either of them is zero."""
+        if self.momentum is None:
+            return 0.0
+        matrices = self._matrices()
+        delta, momentum = _sample(self.delta, matrices), _sample(self.momentum, matrices)
+        return float((delta * momentum).sum()) / math.sqrt(_squares(delta) * _squares(momentum))
 
-        return math.sqrt(squares(self.delta) / squares(self.value))
+    def _matrices(self) -> Sequence[FragmentSlice]:
+        """Leave out the vectors if possible, because the weights of normalization layers would outweigh the rest."""
+        matrices = [part for part in self.fragment.slices if len(part.shape) > 1 and part.num_parameters]
+        return matrices or self.fragment.slices
 
     def orthogonalize(self, encoding: str, min_gain: float = 0.0, skipped: Container[str] | None = None) -> None:
         """Equalize the singular values of each matrix, but multiply none by less than ``min_gain``.
@@ -59,6 +67,12 @@ class MergedUpdate:
     def whiten(self, damping: Damping) -> None:
         """Lengthen the weak directions of each matrix, and shorten the dominant ones. See whitening.py."""
         self.arithmetic.whiten_(self.delta, self.fragment, damping)
+
+    def scale_vectors(self, factor: float) -> None:
+        """Multiply the vectors and scalars, which the two stages above leave unchanged."""
+        for part in self.fragment.slices:
+            if len(part.shape) < 2:
+                self.delta[part.offset : part.offset + part.num_parameters].mul_(factor)
 
     def add_to_momentum(self, momentum: float) -> float:
         """Compute b ← μ b + Δ, and return ‖Δ‖ / ‖Δ + μ b‖, which gives a Nesterov step the length of Δ."""
@@ -83,6 +97,18 @@ class MergedUpdate:
         if self.momentum is None:
             self.momentum = new_buffer(len(self.value), device=self.value.device).zero_()
         return self.momentum
+
+
+def _sample(flat: Tensor, parts: Sequence[FragmentSlice]) -> NDArray[np.float64]:
+    # An even stride would keep hitting the same few columns of a matrix.
+    stride = (sum(part.num_parameters for part in parts) // _NUM_SAMPLES) | 1
+    sampled = np.concatenate([part.offset + np.arange(0, part.num_parameters, stride) for part in parts])
+    return flat.numpy(force=True)[sampled].astype(np.float64)
+
+
+def _squares(values: NDArray[np.float64]) -> float:
+    """Return a squared norm that is never zero. It avoids BLAS, whose rounding depends on the number of threads."""
+    return max(float(np.square(values).sum()), 1e-100)
 
 
 def _norm(flat: Tensor) -> float:

@@ -52,7 +52,7 @@ class RuleOptimizer:
     @exact_denormals()
     def step(self, arithmetic: Arithmetic, merged: Tensor, context: Context) -> Descent:
         update = MergedUpdate(self._rule.fragment, merged, self._value, self._momentum, arithmetic)
-        size = self._rule.size(update) if context.num_learners > 1 else None
+        size = self._rule.size(update, context) if context.num_learners > 1 else None
         step = self._rule.step(update, context)
         self._momentum = update.momentum
         terms = [Term(update.delta, step.lr)]

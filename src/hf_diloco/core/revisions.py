@@ -18,6 +18,7 @@ class Revision(NamedTuple):
 REVISIONS = {
     1: Revision(has_revised_encodings=False, splits_small_models=False),  # up to release 0.10
     2: Revision(splits_small_models=False),  # release 0.11
-    3: Revision(),  # since release 0.12
+    3: Revision(),  # release 0.12
+    4: Revision(),  # since release 0.13
 }
 NEWEST_REVISION = max(REVISIONS)

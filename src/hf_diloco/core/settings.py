@@ -171,13 +171,13 @@ class SyncerConfig:
     outer_momentum: float | None = _setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
-        "changes the direction of the outer step but not its length. The default is lower for frequent merges and "
-        "for adapters.",
+        "changes only the direction of the outer step. The default merge rule uses less, especially for frequent "
+        "merges, and lengthens lasting directions unless outer_boost is 0.",
     )
     outer_boost: float = _setting(
         _DefaultRate(1.0),
         "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The default merge rule "
-        "uses less, and no boost for large updates. The default is 1, or 0 if outer_lr or outer_momentum is given. "
+        "uses less, and shortens very noisy updates. The default is 1, or 0 if outer_lr or outer_momentum is given. "
         "Any explicit value turns off damping.",
     )
     damping: str = _setting(

@@ -19,7 +19,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 # Each rule applies from the given revision until the next one with the same name.
 RULES: dict[str, dict[int, type[Rule]]] = {
-    "rms": {1: retired.RmsRevision1, 2: retired.RmsRevision2, 3: default.DefaultRule},
+    "rms": {1: retired.RmsRevision1, 2: retired.RmsRevision2, 3: retired.RmsRevision3, 4: default.DefaultRule},
     "rda": {1: nesterov.Rda},
     "rda-per-tensor": {1: nesterov.RdaPerTensor},
     "average": {1: nesterov.Average},

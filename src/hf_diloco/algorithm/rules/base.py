@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from hf_diloco.core.settings import SyncerConfig
 
 if TYPE_CHECKING:
     from hf_diloco.algorithm.merged_update import MergedUpdate
-    from hf_diloco.core.fragments import Fragment, FragmentLayout
+    from hf_diloco.core.fragments import Fragment, FragmentLayout, Shape
 
 
 @dataclass(frozen=True)
@@ -57,12 +58,13 @@ class Rule(ABC):
     clips_together: ClassVar[bool] = False  # Learners clip their gradients as for the combined batch (clipping.py).
     keeps_gradient_norm: ClassVar[bool] = False  # That clipping keeps a gradient's length when learners join or leave.
     damps: ClassVar[bool] = False  # Learners lower their rate by `rate_factor`.
-    first_rate_factor: ClassVar[float] = 1.0  # They begin to do so only when it falls below this.
+    first_rate_factor: ClassVar[float] = 1.0  # They begin to do so when it falls below this.
 
     def __init__(self, fragment: Fragment, layout: FragmentLayout, config: SyncerConfig) -> None:
         self.fragment = fragment
         self.layout = layout
         self.config = config
+        self.adapters = [part for part in fragment.slices if part.name in layout.adapters]
 
     @classmethod
     def step_scale(cls, share: float) -> float:
@@ -82,9 +84,17 @@ class Rule(ABC):
         """Return whether a merge of several learners takes the time of an orthogonalization."""
         return False
 
-    def size(self, update: MergedUpdate) -> float | None:
+    def size(self, update: MergedUpdate, context: Context) -> float | None:
         """Return the size of an update relative to the weights, or None if the rule does not follow it."""
         return None
+
+    def relative_size(self, update: MergedUpdate) -> float:
+        """Return ‖Δ‖ / ‖Θ‖ over the fragment's adapters, or else over its matrices."""
+        if not self.adapters:
+            return update.relative_norm()
+        # An update changes the adapted layer less than it changes the factors.
+        rank = statistics.median_low(_relative_rank(self.layout.shapes[part.name]) for part in self.adapters)
+        return math.sqrt(rank) * update.relative_norm(self.adapters)
 
     @abstractmethod
     def step(self, update: MergedUpdate, context: Context) -> OuterStep:
@@ -93,8 +103,8 @@ class Rule(ABC):
     def nesterov_step(self, update: MergedUpdate, context: Context, boost: float, momentum: float) -> OuterStep:
         """Return a step with Nesterov momentum, whose length is multiplied by ``boost``.
 
-        The rule's own ``momentum`` changes only the direction of the step, and one learner gets none. An explicit
-        `outer_momentum` replaces it, and also lengthens the step, as in SGD.
+        The rule's own ``momentum`` comes with its :meth:`normalization`, and one learner gets none. An explicit
+        `outer_momentum` replaces both, and lengthens the step as in SGD.
         """
         lr = self.config.outer_lr * boost * context.scale
         explicit_momentum = self.config.outer_momentum
@@ -105,4 +115,13 @@ class Rule(ABC):
             update.drop_momentum()
             return OuterStep(lr)
         length_ratio = update.add_to_momentum(momentum)
-        return OuterStep(lr * length_ratio, momentum)
+        return OuterStep(lr * self.normalization(momentum, length_ratio), momentum)
+
+    def normalization(self, momentum: float, length_ratio: float) -> float:
+        """Return the factor for Δ + μ b, given ‖Δ‖ / ‖Δ + μ b‖. By default, momentum changes only the direction."""
+        return length_ratio
+
+
+def _relative_rank(shape: Shape) -> float:
+    shorter, longer = sorted((1, 1, *shape))[-2:]
+    return shorter / longer

@@ -1,26 +1,31 @@
 """The default merge rule, `rms`.
 
-Θ is a fragment's global value, M the number of working learners, and φ(x) = x / ‖x‖. The merged update Δ has the mean
-direction of the learners' updates, and each of its rows keeps the root mean square of their lengths (merge.py).
-One learner's update is applied as it is. With several, the outer step depends on the size of the update:
+Θ is a fragment's global value, and M the number of working learners. The merged update Δ covers k steps. It has the
+mean direction of the learners' updates, and each of its rows keeps the root mean square of their lengths (merge.py).
+One learner's update is applied as it is. With several, everything follows from the *size* s of the noise in Δ:
 
-    size = ‖Δ‖ / ‖Θ‖
+    s = ‖Δ‖ / ‖Θ‖ · n² / c               n is 1, and falls to 0 as Δ continues the direction of the earlier updates.
+    c = √(0.02 / s)                      The learners multiply their rate by this, between 1/2 and 1.
+    B = (0.085 √(k / 24) / s)^0.4        This is the boost, between 0.8 and M^0.16.
 
-Small updates come from a low learning rate, where progress is limited by the length of the steps. Adam on the combined
-batch would gain more from its lower noise than the merge does, so the step is *boosted*.
+    Δ ← equalize(Δ)
+    b ← μ b + Δ                          μ = 0.7 (1 - c / √M) · min(k / 24, 1)
+    Θ ← Θ - B (Δ + μ b) / z              z is the factor by which the momentum would lengthen pure noise.
 
-Large updates are mostly noise. Each learner has only a part of the batch, and it leaves the region in which its
-gradients also hold for the others. They are *damped*: the learners lower their rate, and the outer step makes up for it
-in the weak directions of Δ, whose noise the merge has reduced.
+Little noise means a low learning rate, where progress is limited by the length of the steps. Adam on the combined batch
+would gain more from its lower noise than the merge does, so the boost and the momentum lengthen the step.
 
-To try a variant, edit this file. Stored runs replay only with the code that they were trained with, so a released
-change needs a new revision (core/revisions.py), and moves the previous rule to retired.py.
+With much noise, a learner leaves the region in which its gradients also hold for the others. It is *damped*: it lowers
+its rate, and the equalization makes up for that in the weak directions of Δ, whose noise the merge has reduced.
+
+benchmarks/quality/grid.py chose the constants. To try a variant, edit this file. Stored runs replay only with the code
+that they were trained with, so a released change needs a new revision (core/revisions.py), and moves the previous rule
+to retired.py.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -30,100 +35,91 @@ from hf_diloco.core.settings import SyncerConfig
 
 if TYPE_CHECKING:
     from hf_diloco.algorithm.merged_update import MergedUpdate
-    from hf_diloco.core.fragments import FragmentSlice, Shape
 
-UNBOOSTED_SIZE = 0.02  # Smaller updates are boosted, and larger ones may be damped.
+UNDAMPED_SIZE = 0.02
 MIN_RATE_FACTOR = 0.5
-# Damping begins only when the factor would be this low, at a size of 0.057. A run whose updates stay smaller, as in
-# most fine-tuning, is limited by the length of its steps, and would lose from a lower rate. The factor then moves in
-# discrete levels (protocol/syncer/damping_control.py), and returns to 1 at a size of 0.022.
-FIRST_RATE_FACTOR = 2**-0.75
-BOOST_EXPONENT = 0.22  # fitted to DPO of an adapter at a low rate, whose margin is very sensitive to it
-# The inner optimizer already averages over 10 to 20 steps, so merges that are closer together get less momentum.
-FULL_MOMENTUM_STEPS = 24
+WHITENING_POWER = 1.25  # With 1, whitening would only make up for the lower rate.
+
+USUAL_STEPS = 24  # the default interval
+UNBOOSTED_SIZE = 0.085  # after that many steps
+MIN_BOOST = 0.8
+# These two were fitted to DPO at a low rate, whose margin is very sensitive to them.
+BOOST_EXPONENT = 0.16
+ADAPTER_BOOST_EXPONENT = 0.22
+
+MAX_MOMENTUM = 0.7
+NUM_EARLY_INTERVALS = 3  # The direction of the updates turns so quickly at first that these have no momentum.
+INNER_MEMORY_STEPS = 8  # The inner optimizer's own momentum gives successive updates a cosine of about 8 / (k + 8).
 
 
 class DefaultRule(Rule):
-    """Boosts small updates, damps large ones, and lengthens the weak directions of both."""
+    """Lengthens steady progress and the weak directions of an update, and damps its noise."""
 
     accumulation = "rms"
     description = "average in which each row keeps its typical length (rms)"
     clips_together = True
     keeps_gradient_norm = True
     damps = True
-    first_rate_factor = FIRST_RATE_FACTOR
-
-    # The direction of the updates turns quickly at first, so an undamped step has no momentum for this many intervals.
-    # That matters on slow links, which allow no frequent early merges.
-    num_early_intervals = 6
 
     @classmethod
     def rate_factor(cls, size: float) -> float:
-        """Return c = √(0.02 / size), between 1/2 and 1. The protocol also keeps it above 1 / √M."""
-        return max(math.sqrt(UNBOOSTED_SIZE / max(size, UNBOOSTED_SIZE)), MIN_RATE_FACTOR)
+        """Return c. The protocol rounds it to discrete levels, and keeps it above 1 / √M."""
+        return max(math.sqrt(UNDAMPED_SIZE / max(size, UNDAMPED_SIZE)), MIN_RATE_FACTOR)
 
     @classmethod
     def orthogonalizes(cls, config: SyncerConfig, parameter_names: Iterable[str]) -> bool:
         return True
 
+    def size(self, update: MergedUpdate, context: Context) -> float:
+        """Return the size of the noise in an update, at the rate that the learners really had."""
+        size = self.relative_size(update)
+        if self.adapters:
+            return size
+        novelty = (1 - update.cosine_with_momentum()) * (1 + INNER_MEMORY_STEPS / max(context.num_steps, 1))
+        return size * min(max(novelty, 1e-3), 1.0) ** 2
+
     def step(self, update: MergedUpdate, context: Context) -> OuterStep:
         if context.num_learners == 1:
             return self.nesterov_step(update, context, boost=1.0, momentum=0.0)
-        if context.damping is not None:
-            return self._damped_step(update, context, context.damping)
-        return self._boosted_step(update, context)
+        rate_factor = context.damping.rate_factor if context.damping else 1.0
+        boost = self._boost(self.size(update, context) / rate_factor, context)
+        self._equalize(update, context, boost)
+        return self.nesterov_step(update, context, boost, self._momentum(rate_factor, context))
 
-    def _boosted_step(self, update: MergedUpdate, context: Context) -> OuterStep:
-        """Take the step for updates that were trained at the script's own rate.
+    def _boost(self, size: float, context: Context) -> float:
+        """Return B. It stays below 2, at which a direction that the learners have finished would oscillate."""
+        if self.adapters:
+            # Each of its two factors learns in proportion to the other, so a missing boost would compound.
+            wanted = max(math.sqrt(UNDAMPED_SIZE / size), 1.0)
+            limit = math.pow(context.num_learners, ADAPTER_BOOST_EXPONENT)
+        else:
+            # Like a random walk, the noise grows with the square root of the steps.
+            wanted = math.pow(UNBOOSTED_SIZE * math.sqrt(context.num_steps / USUAL_STEPS) / size, 0.4)
+            limit = math.pow(context.num_learners, BOOST_EXPONENT)
+        boost = min(wanted, limit, 2 - 1 / math.sqrt(context.num_learners))
+        return max(1 + self.config.outer_boost * (max(boost, MIN_BOOST) - 1), MIN_BOOST)
 
-        B = √(0.02 / size), between 1 and min(M^0.22, 2 - 1 / √M)
-        Δ ← orthogonalize(Δ)                 This includes embeddings.
-        b ← μ b + Δ                          μ = (1 - 1 / √M) · min(steps / 24, 1)
-        Θ ← Θ - B ‖Δ‖ φ(Δ + μ b)
-        """
-        noise_reduction = 1 - context.num_learners**-0.5
-        wanted_boost = max(math.sqrt(UNBOOSTED_SIZE / self.size(update)), 1)
-        excess = min(wanted_boost - 1, context.num_learners**BOOST_EXPONENT - 1, noise_reduction)
-        boost = 1 + self.config.outer_boost * excess
+    def _equalize(self, update: MergedUpdate, context: Context, boost: float) -> None:
+        """Lengthen the weak directions of each matrix, including the embeddings."""
+        if context.damping is None:
+            # This is cheap, because its blocks are small. It leaves a dominant direction B^(2/3) of the boost.
+            update.orthogonalize(context.upload_encoding, min(boost ** (-1 / 3), 1.0), skipped=self.layout.adapters)
+        else:
+            # An average direction gains up to c^-1.25, and a dominant one c^1.25.
+            rate_factor, block_rows = context.damping
+            update.whiten(Damping(rate_factor**WHITENING_POWER, block_rows))
+            update.scale_vectors(1 / rate_factor)
 
-        # Weak directions get the whole boost, and dominant ones √B. Each of an adapter's two factors learns in
-        # proportion to the other, so a missing boost or a lag would compound. It gets the whole boost and no momentum.
-        update.orthogonalize(context.upload_encoding, min_gain=math.sqrt(boost) / boost, skipped=self.layout.adapters)
+    def _momentum(self, rate_factor: float, context: Context) -> float:
+        """Return μ. Frequent merges get less, because the inner optimizer already averages over them."""
+        is_early = context.outer_step < NUM_EARLY_INTERVALS * context.num_steps
+        if is_early or self.adapters:  # An adapter's lag would compound, like a missing boost.
+            return 0.0
+        noise_reduction = 1 - rate_factor / math.sqrt(context.num_learners)
+        return MAX_MOMENTUM * noise_reduction * min(context.num_steps / USUAL_STEPS, 1.0)
 
-        momentum = noise_reduction * min(context.num_steps / FULL_MOMENTUM_STEPS, 1.0)
-        is_early = context.outer_step < self.num_early_intervals * context.num_steps
-        if is_early or self._adapters():
-            momentum = 0.0
-        return self.nesterov_step(update, context, boost, momentum)
-
-    def _damped_step(self, update: MergedUpdate, context: Context, damping: Damping) -> OuterStep:
-        """Take the step for updates that were trained at c times the script's rate.
-
-        b ← Δ + μ ‖Δ‖ φ(b)                   μ = √(1 - c) · min(steps / 24, 1)
-        Δ ← ‖Δ‖ φ(Δ + μ b)
-        Θ ← Θ - whiten(Δ)                    An average direction gains 1 / c, and a dominant one c.
-        """
-        # The momentum comes first, because the rounding errors of successive updates cancel in their sum, and whitening
-        # would amplify them. It is normalized, so that the large updates at the start do not outweigh the later ones.
-        momentum = math.sqrt(1 - damping.rate_factor) * min(context.num_steps / FULL_MOMENTUM_STEPS, 1.0)
-        update.turn_toward_momentum(momentum)
-        update.whiten(damping)
-        return OuterStep(self.config.outer_lr * context.scale)
-
-    def size(self, update: MergedUpdate) -> float:
-        """Return ‖Δ‖ / ‖Θ‖ over the fragment's adapters, or else over its matrices."""
-        if adapters := self._adapters():
-            # An update changes the adapted layer less than it changes the factors.
-            rank = statistics.median_low(_relative_rank(self.layout.shapes[part.name]) for part in adapters)
-            return math.sqrt(rank) * update.relative_norm(adapters)
-        # The weights of normalization layers are so large that they would outweigh the matrices.
-        matrices = [part for part in self.fragment.slices if len(part.shape) > 1 and part.num_parameters]
-        return update.relative_norm(matrices or self.fragment.slices)
-
-    def _adapters(self) -> list[FragmentSlice]:
-        return [part for part in self.fragment.slices if part.name in self.layout.adapters]
-
-
-def _relative_rank(shape: Shape) -> float:
-    shorter, longer = sorted((1, 1, *shape))[-2:]
-    return shorter / longer
+    def normalization(self, momentum: float, length_ratio: float) -> float:
+        """Return 1 / z. Independent updates then keep their length, and a lasting direction gains."""
+        if self.config.outer_boost == 0:  # This setting asks for steps that are as long as the updates.
+            return length_ratio
+        return 1 / math.sqrt((1 + momentum) ** 2 + momentum**4 / (1 - momentum**2))

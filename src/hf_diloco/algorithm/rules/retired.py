@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from hf_diloco.algorithm.rules.base import Context, OuterStep, Rule
-from hf_diloco.algorithm.rules.default import DefaultRule
 from hf_diloco.core.settings import SyncerConfig
 
 if TYPE_CHECKING:
@@ -29,7 +28,46 @@ _MAX_ADAPTER_RANK = 1 / 8  # of the width; the median layer of a whole model has
 _NUM_SAMPLES = 8192  # estimates the cosine of a dense update to about 0.01, without a pass over the fragment
 
 
-class RmsRevision2(DefaultRule):
+class RmsRevision3(Rule):
+    """The rule of release 0.12. It boosts small updates, and takes another kind of step for large ones."""
+
+    accumulation = "rms"
+    description = "average in which each row keeps its typical length (rms)"
+    clips_together = True
+    keeps_gradient_norm = True
+    damps = True
+    first_rate_factor = 2**-0.75
+    num_early_intervals = 6  # An undamped step has no momentum in these.
+
+    @classmethod
+    def rate_factor(cls, size: float) -> float:
+        return max(math.sqrt(0.02 / max(size, 0.02)), 0.5)
+
+    @classmethod
+    def orthogonalizes(cls, config: SyncerConfig, parameter_names: Iterable[str]) -> bool:
+        return True
+
+    def size(self, update: MergedUpdate, context: Context) -> float:
+        return self.relative_size(update)
+
+    def step(self, update: MergedUpdate, context: Context) -> OuterStep:
+        if context.num_learners == 1:
+            return self.nesterov_step(update, context, boost=1.0, momentum=0.0)
+        momentum_share = min(context.num_steps / 24, 1.0)
+        if context.damping is not None:
+            update.turn_toward_momentum(math.sqrt(1 - context.damping.rate_factor) * momentum_share)
+            update.whiten(context.damping)
+            return OuterStep(self.config.outer_lr * context.scale)
+        noise_reduction = 1 - context.num_learners**-0.5
+        wanted_boost = max(math.sqrt(0.02 / self.size(update, context)), 1)
+        boost = 1 + self.config.outer_boost * min(wanted_boost - 1, context.num_learners**0.22 - 1, noise_reduction)
+        update.orthogonalize(context.upload_encoding, min_gain=math.sqrt(boost) / boost, skipped=self.layout.adapters)
+        is_early = context.outer_step < self.num_early_intervals * context.num_steps
+        momentum = 0.0 if is_early or self.adapters else noise_reduction * momentum_share
+        return self.nesterov_step(update, context, boost, momentum)
+
+
+class RmsRevision2(RmsRevision3):
     """The rule of release 0.11, which never damps."""
 
     damps = False

@@ -77,7 +77,7 @@ class _LatestMerge:
     num_blocks: int | None = None  # A typical matrix was split into this many. It is None without damping.
     measures: MergeMeasures | None = None
     pace: tuple[float, float] = (0.0, 0.0)  # the interval, and the seconds of a step
-    has_time: bool = True  # for damping
+    has_time: bool | None = None  # for damping; None until a merge was measured
 
 
 class WhiteningTime:
@@ -114,7 +114,7 @@ class WhiteningTime:
             return
         latest.measures = measures
         latest.has_time = self._leaves_time(latest, measures)
-        self.has_time = statistics.median_high(one.has_time for one in self._latest)
+        self.has_time = statistics.median_high(one.has_time for one in self._latest if one.has_time is not None)
 
     def _leaves_time(self, latest: _LatestMerge, measures: MergeMeasures) -> bool:
         """Return whether the syncer can afford damping, judging by a merge that has just ended."""
