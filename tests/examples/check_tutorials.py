@@ -144,6 +144,20 @@ def test_pretraining_stops_and_resumes(clone, corpus):
     assert names["output"].shape[1] > names["inputs"]["input_ids"].shape[1]
 
 
+def test_recipe_is_compared_with_one_machine_at_the_planned_interval(clone, corpus):
+    page = "docs/quality.md"
+    (expected,) = first_block(page, "Expected:").splitlines()
+    assert expected in run(first_command(page, "hf-diloco plan"), clone)
+    interval, wire_format = re.search(r"every (\d+) steps in (\w+)", expected).groups()
+    launch = first_command(page, "hf-diloco launch").replace("launch", f"launch {PATIENT} --run-dir run")
+    assert f"--sync-every {interval} --wire-format {wire_format} " in launch
+    for command in (first_command(page, "python examples/"), launch):
+        run(f"{command} {SMALL}", clone, DIRECT, forks=True)
+    alone, fleet = (json.loads((clone / name / "eval_results.json").read_text()) for name in ("alone", "fleet"))
+    assert fleet["eval_loss"] == pytest.approx(alone["eval_loss"], rel=0.1)
+    assert_same_weights(clone / "fleet", clone / "run/model")
+
+
 def test_two_hosts_train_one_model(clone, corpus):
     page = "docs/from-ddp.md"
     shutil.copy(ROOT / "examples/pretrain_stream.py", clone / "train.py")

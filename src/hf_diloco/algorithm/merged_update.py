@@ -103,7 +103,7 @@ def _sample(flat: Tensor, parts: Sequence[FragmentSlice]) -> NDArray[np.float64]
     # An even stride would keep hitting the same few columns of a matrix.
     stride = (sum(part.num_parameters for part in parts) // _NUM_SAMPLES) | 1
     sampled = np.concatenate([part.offset + np.arange(0, part.num_parameters, stride) for part in parts])
-    return flat.numpy(force=True)[sampled].astype(np.float64)
+    return np.asarray(flat.numpy(force=True)[sampled], dtype=np.float64)
 
 
 def _squares(values: NDArray[np.float64]) -> float:

@@ -1,6 +1,6 @@
 """Whitening of damped updates, which lengthens the weak directions of each matrix and shortens the dominant ones.
 
-Each matrix is split along its shorter side into blocks Y. With the factor c of the learners' rate,
+Each matrix is split along its shorter side into blocks Y. With the factor c that the merge rule passes,
 
     Y ← c Y + (g - c) (1 + λ) (G + λ I)⁻¹ Y        G is Y Yᵀ divided by the mean of its diagonal, and λ = 0.2
 
