@@ -114,10 +114,10 @@ def test_boost_follows_its_setting_and_stays_below_two(arithmetic, num_learners,
     torch.testing.assert_close(step, expected * size * value)
 
 
-@pytest.mark.parametrize("num_steps", [6, 24, 96])
+@pytest.mark.parametrize("num_steps", [0, 1, 6, 24, 96])  # A late update can follow a merge at the same step.
 def test_boost_of_a_random_walk_does_not_depend_on_the_interval(arithmetic, num_steps):
     layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
-    update = 0.06 * math.sqrt(num_steps / 24) * value
+    update = 0.06 * math.sqrt(max(num_steps, 1) / 24) * value
     torch.testing.assert_close(outer_step(arithmetic, layout, value, update, num_steps=num_steps), 1.14950 * update)
 
 

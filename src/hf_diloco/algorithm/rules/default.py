@@ -4,13 +4,15 @@
 mean direction of the learners' updates, and each of its rows keeps the root mean square of their lengths (merge.py).
 One learner's update is applied as it is. With several, everything follows from the *size* s of the noise in Δ:
 
-    s = ‖Δ‖ / ‖Θ‖ · n² / c               n is 1, and falls to 0 as Δ continues the direction of the earlier updates.
-    c = √(0.02 / s)                      The learners multiply their rate by this, between 1/2 and 1.
+    s = ‖Δ‖ / ‖Θ‖ · n² / c               n is 1, and falls to 0 as Δ continues the direction of the earlier steps.
+    c' = √(0.02 / s)                     Between 1/2 and 1. The learners trained at c times their rate, and next use c'.
     B = (0.085 √(k / 24) / s)^0.4        This is the boost, between 0.8 and M^0.16.
 
     Δ ← equalize(Δ)
-    b ← μ b + Δ                          μ = 0.7 (1 - c / √M) · min(k / 24, 1)
+    b ← μ b + Δ                          μ = 0.7 (1 - c / √M) · min(k / 24, 1), or 0 at the start of a run
     Θ ← Θ - B (Δ + μ b) / z              z is the factor by which the momentum would lengthen pure noise.
+
+A fragment with an adapter has its own boost, and no momentum.
 
 Little noise means a low learning rate, where progress is limited by the length of the steps. Adam on the combined batch
 would gain more from its lower noise than the merge does, so the boost and the momentum lengthen the step.
@@ -43,7 +45,7 @@ WHITENING_POWER = 1.25  # With 1, whitening would only make up for the lower rat
 USUAL_STEPS = 24  # the default interval
 UNBOOSTED_SIZE = 0.085  # after that many steps
 MIN_BOOST = 0.8
-# These two were fitted to DPO at a low rate, whose margin is very sensitive to them.
+# These two were fitted to DPO at a low rate, whose progress changes by twice as much as the boost.
 BOOST_EXPONENT = 0.16
 ADAPTER_BOOST_EXPONENT = 0.22
 
@@ -63,7 +65,7 @@ class DefaultRule(Rule):
 
     @classmethod
     def rate_factor(cls, size: float) -> float:
-        """Return c. The protocol rounds it to discrete levels, and keeps it above 1 / √M."""
+        """Return c'. The protocol rounds it to discrete levels, and keeps it above 1 / √M."""
         return max(math.sqrt(UNDAMPED_SIZE / max(size, UNDAMPED_SIZE)), MIN_RATE_FACTOR)
 
     @classmethod
@@ -87,14 +89,14 @@ class DefaultRule(Rule):
         return self.nesterov_step(update, context, boost, self._momentum(rate_factor, context))
 
     def _boost(self, size: float, context: Context) -> float:
-        """Return B. It stays below 2, at which a direction that the learners have finished would oscillate."""
+        """Return B. By default it stays below 2, at which a direction that has converged would oscillate."""
         if self.adapters:
-            # Each of its two factors learns in proportion to the other, so a missing boost would compound.
+            # Each of its two factors learns in proportion to the other, so a short step also slows the later ones.
             wanted = max(math.sqrt(UNDAMPED_SIZE / size), 1.0)
             limit = math.pow(context.num_learners, ADAPTER_BOOST_EXPONENT)
         else:
             # Like a random walk, the noise grows with the square root of the steps.
-            wanted = math.pow(UNBOOSTED_SIZE * math.sqrt(context.num_steps / USUAL_STEPS) / size, 0.4)
+            wanted = math.pow(UNBOOSTED_SIZE * math.sqrt(max(context.num_steps, 1) / USUAL_STEPS) / size, 0.4)
             limit = math.pow(context.num_learners, BOOST_EXPONENT)
         boost = min(wanted, limit, 2 - 1 / math.sqrt(context.num_learners))
         return max(1 + self.config.outer_boost * (max(boost, MIN_BOOST) - 1), MIN_BOOST)
@@ -113,13 +115,13 @@ class DefaultRule(Rule):
     def _momentum(self, rate_factor: float, context: Context) -> float:
         """Return μ. Frequent merges get less, because the inner optimizer already averages over them."""
         is_early = context.outer_step < NUM_EARLY_INTERVALS * context.num_steps
-        if is_early or self.adapters:  # An adapter's lag would compound, like a missing boost.
+        if is_early or self.adapters:  # The lag of momentum would slow an adapter, as short steps do.
             return 0.0
         noise_reduction = 1 - rate_factor / math.sqrt(context.num_learners)
         return MAX_MOMENTUM * noise_reduction * min(context.num_steps / USUAL_STEPS, 1.0)
 
     def normalization(self, momentum: float, length_ratio: float) -> float:
         """Return 1 / z. Independent updates then keep their length, and a lasting direction gains."""
-        if self.config.outer_boost == 0:  # This setting asks for steps that are as long as the updates.
+        if self.config.outer_boost == 0:  # With this setting, momentum changes only the direction.
             return length_ratio
         return 1 / math.sqrt((1 + momentum) ** 2 + momentum**4 / (1 - momentum**2))
