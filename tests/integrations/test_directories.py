@@ -1,6 +1,7 @@
 """Tests that what learners leave in ``output_dir`` does not block a script which requires an empty one."""
 
-import os
+import importlib.util
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,22 +13,37 @@ from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpo
 
 pytestmark = pytest.mark.fast
 
+CHECK = """
+import os
+from transformers.trainer_utils import get_last_checkpoint
+
+def check(args):
+    last_checkpoint = get_last_checkpoint(args.output_dir)
+    if last_checkpoint is None and len(os.listdir(args.output_dir)) > 0:
+        raise ValueError(f"Output directory ({args.output_dir}) already exists and is not empty.")
+"""
+
 
 @pytest.fixture
-def is_refused(monkeypatch):
-    """Return the check of Transformers 4's examples, as learner 0 runs it."""
+def learner(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_SYNCER", "localhost:29600")
     monkeypatch.setenv("HF_DILOCO_LEARNER_ID", "0")
     redirect_get_last_checkpoint(trainer_utils)
 
-    def check(args):
-        last_checkpoint = trainer_utils.get_last_checkpoint(args.output_dir)
-        if last_checkpoint is None and len(os.listdir(args.output_dir)) > 0:
-            raise ValueError(f"Output directory ({args.output_dir}) already exists and is not empty.")
+
+@pytest.fixture
+def is_refused(learner, monkeypatch, tmp_path_factory):
+    """Return the check of Transformers 4's examples, as learner 0 runs it."""
+    path = tmp_path_factory.mktemp("script") / "script.py"
+    path.write_text(CHECK)
+    spec = importlib.util.spec_from_file_location("script", path)
+    script = importlib.util.module_from_spec(spec)
+    monkeypatch.setitem(sys.modules, "script", script)
+    spec.loader.exec_module(script)
 
     def is_refused(args):
         try:
-            check(args)
+            script.check(args)
         except ValueError:
             return True
         return False
@@ -96,7 +112,7 @@ def test_directory_of_an_existing_trainer_stays(tmp_path, is_refused):
     assert contents(tmp_path) == {"learner-0"}
 
 
-def test_script_without_the_check_keeps_its_output_dir(tmp_path, is_refused):
+def test_script_without_the_check_keeps_its_output_dir(tmp_path, learner):
     args = arguments(tmp_path, "learner-0/log.txt", "learner-1/", "best/score.json")
     before = contents(tmp_path)
     assert trainer_utils.get_last_checkpoint(args.output_dir) is None

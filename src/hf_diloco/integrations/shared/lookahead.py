@@ -1,4 +1,4 @@
-"""Predicts from the script's source what it does later, such as whether another training stage joins the run.
+"""Predicts from the script's source whether a later training stage joins the run.
 
 For example, a script may train a teacher model or calibrate a quantizer before it creates its ``DiLoCoCallback``. That
 training should run locally. Only the statements after the current one are read, together with the script's own
@@ -21,7 +21,6 @@ from typing import Any
 
 _INTEGRATIONS = ("DiLoCo", "DiLoCoCallback")
 _LIBRARIES = {"hf_diloco", "torch", "accelerate", "transformers", "diffusers", "peft", "datasets"}
-_LISTINGS = ("listdir", "scandir", "iterdir")
 _RUNNERS = {"pytest", "_pytest", "pluggy"}
 
 _Names = dict[str, Any]  # the globals of a module
@@ -51,13 +50,6 @@ def trains_later() -> bool:
     trainers = {_name_of(target) for node in built for target in node.targets}
     receivers = (_name_of(node.value) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "train")
     return any(name in trainers or "trainer" in name.lower() for name in receivers)
-
-
-def requires_empty_directory() -> bool:
-    """Return whether the rest of the program may list a directory in a condition, and then raise an exception."""
-    conditions = (node for node, _ in _nodes_ahead() if isinstance(node, ast.If))
-    refusals = (node.test for node in conditions if any(isinstance(one, ast.Raise) for one in node.body))
-    return any(_name_of(node) in _LISTINGS for test in refusals for node in ast.walk(test))
 
 
 def running_source() -> str:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco.integrations.shared.lookahead import requires_empty_directory
+from hf_diloco.integrations.trainer.empty_check import requires_empty_directory
 
 if TYPE_CHECKING:
     from transformers import TrainingArguments
