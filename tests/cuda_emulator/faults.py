@@ -12,12 +12,17 @@ import os
 import sys
 
 _LIBRARIES = {"cuda_emulator", "torch", "contextlib", "functools"}
+_FORWARDS_STEPS = "hf_diloco.learner.step_hooks"  # An optimizer's own faults belong to whoever called its step.
+
+
+def _is_skipped(module):
+    return module.partition(".")[0] in _LIBRARIES or module == _FORWARDS_STEPS
 
 
 def call_site():
     """Return the innermost calling line outside PyTorch and the emulator."""
     frame = sys._getframe(1)
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+    while frame.f_back and _is_skipped(frame.f_globals.get("__name__", "")):
         frame = frame.f_back
     return f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"
 
