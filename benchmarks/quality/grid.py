@@ -22,9 +22,9 @@ from fnmatch import filter as matching
 from pathlib import Path
 
 from quality_runs import CELLS, GROUPS, RESULTS, Results, current_rule, excess, measure, newest, report, use_one_thread
-from runner.published import update_manual
+from runner.published import FRESH_SEEDS, update_manual
 
-SEEDS = {"tuning": (42, 43, 44), "fresh": (201, 202, 203)}
+SEEDS = {"tuning": (42, 43, 44), "fresh": FRESH_SEEDS}
 
 
 def select(patterns: Sequence[str]) -> list[str]:

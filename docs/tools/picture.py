@@ -1,8 +1,9 @@
 """Draw the manual's pictures from stored results: `python docs/tools/picture.py`. Needs matplotlib.
 
-docs/race.svg shows benchmarks/network/race.py, and docs/larger-model.svg shows two cells of benchmarks/quality/grid.py.
+docs/race.svg shows benchmarks/network/race.py, and the other pictures show cells of benchmarks/quality/grid.py.
 """
 
+import statistics
 import sys
 from itertools import takewhile
 from pathlib import Path
@@ -16,7 +17,8 @@ sys.path.insert(0, str(DOCS.parent / "benchmarks" / "quality"))
 from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
-from runner.published import ALONE, LARGER_FLEETS, record_of  # noqa: E402
+from runner.cells import CELLS  # noqa: E402
+from runner.published import ALONE, LARGER_FLEETS, RATE_CURVES, fresh_records, record_of  # noqa: E402
 from runner.records import Measures  # noqa: E402
 
 TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms, no kills"}
@@ -100,6 +102,24 @@ def draw_curves() -> plt.Figure:
     return figure
 
 
+def draw_rates() -> plt.Figure:
+    """Return a figure with the final loss of one recipe at several learning rates."""
+    figure, axis = plt.subplots(figsize=(6, 3.5), layout="constrained")
+    all_cells = next(iter(RATE_CURVES.values()))
+    for (name, cells), color in zip({ALONE: all_cells, **RATE_CURVES}.items(), CURVE_COLORS, strict=True):
+        runs = [[one.baseline if name == ALONE else one.measures for one in fresh_records(cell)] for cell in cells]
+        losses = [statistics.fmean(run.loss for run in of_cell) for of_cell in runs]
+        style = "-o" if cells == all_cells else "o"  # A line would suggest results at the rates between.
+        axis.plot([CELLS[cell].baseline.lr for cell in cells], losses, style, markersize=5, color=color, label=name)
+    rates = [CELLS[cell].baseline.lr for cell in all_cells]
+    axis.set(xscale="log", xlabel="Learning rate of the script", ylabel="Held-out loss (lower is better)")
+    axis.set_xticks(rates, map(str, rates))
+    axis.minorticks_off()
+    axis.spines[["top", "right"]].set_visible(False)
+    axis.legend(frameon=False)
+    return figure
+
+
 def main() -> None:
     """Write the pictures."""
     colored = ["text.color", "axes.labelcolor", "axes.edgecolor", "xtick.color", "ytick.color"]
@@ -108,6 +128,7 @@ def main() -> None:
     figures = {
         "race.svg": draw_race(race(parse_options([]), stored_run)),
         "larger-model.svg": draw_curves(),
+        "rates.svg": draw_rates(),
     }
     for name, figure in figures.items():
         figure.savefig(DOCS / name, transparent=True, metadata={"Date": None, "Creator": None})

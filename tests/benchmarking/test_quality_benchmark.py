@@ -69,6 +69,17 @@ def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(load):
     assert f"{100 * math.expm1(home.measures.loss - home.baseline.loss):.0f} % in perplexity" in read("README.md")
 
 
+def test_readme_and_manual_show_the_extremes_of_the_grid(load):
+    published, cells = load("runner.published"), load("runner.cells")
+    measured = [cell for cell in cells.RULE if published.fresh_records(cell)]
+    pretraining = [cell for cell in measured if cells.RULE[cell].target in (cells.CLOSE, cells.HOME, cells.MANY)]
+    assert max(pretraining, key=published.mean_change) in published.PRETRAINING
+    changes = {cell: 100 * published.mean_change(cell) for cell in pretraining}
+    many = max(changes.pop(cell) for cell in pretraining if cells.RULE[cell].target == cells.MANY)
+    assert f"between {-min(changes.values()):.1f} % lower and {max(changes.values()):.1f} % higher" in read("README.md")
+    assert f"sixteen end {many:.1f} % higher" in read("README.md")
+
+
 def test_manual_shows_the_stored_result_of_the_whole_job():
     result = json.loads(read("benchmarks/network/whole_job_results.json"))
     text = "is {speedup:.2f}.** The held-out loss falls from {base_loss:.3f} to {loss:.3f}, against {loss_alone:.3f}"
