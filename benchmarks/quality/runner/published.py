@@ -5,10 +5,7 @@ from __future__ import annotations
 import statistics
 from pathlib import Path
 
-from workloads.tasks import TASKS
-
 from runner.cells import CELLS
-from runner.recipe_runs import Job
 from runner.records import RESULTS, Measures, Record, Results
 from runner.report import newest
 from runner.tables import markdown, update_page
@@ -73,11 +70,9 @@ def update_manual() -> None:
 
 
 def _pretraining_row(cell: str) -> dict[str, str]:
-    run = CELLS[cell].run
-    num_steps = run.recipe.num_steps if isinstance(run, Job) else TASKS[run.setup.task].num_steps
     return {
         "Job": PRETRAINING[cell],
-        "Steps": f"{num_steps:,}",
+        "Steps": f"{CELLS[cell].run.recipe.num_steps:,}",
         "Change": f"{100 * mean_change(cell):+.1f} %",
         "Seeds": str(len(fresh_records(cell))),
     }
