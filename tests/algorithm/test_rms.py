@@ -24,8 +24,8 @@ from hf_diloco.storage.run_spec import RunSpec
 pytestmark = pytest.mark.fast
 
 SINGULAR_VALUES = torch.tensor([10.0] + [1.0] * 31)
-FULL_BOOST, ADAPTER_BOOST = 4**0.16, 4**0.22  # of four learners
-BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.048, FULL_BOOST), (0.05, 1.23646), (0.085, 1), (0.14, 0.81906), (0.15, 0.8)]
+FULL_BOOST, ADAPTER_BOOST = 4**0.15, 4**0.22  # of four learners
+BOOST_BY_SIZE = [(0.001, FULL_BOOST), (0.05, FULL_BOOST), (0.052, 1.21721), (0.08, 1.02455), (0.085, 1), (0.15, 1)]
 ADAPTER_BOOST_BY_SIZE = [(0.01, ADAPTER_BOOST), (0.012, 1.29099), (0.019, 1.02598), (0.021, 1), (1, 1)]
 
 
@@ -103,8 +103,8 @@ def test_adapter_is_boosted_as_a_whole_by_its_own_size(arithmetic, size, boost):
         (4, 0, 0.001, 1),
         (4, 0, 0.5, 1),
         (4, 2, 0.001, 2 * FULL_BOOST - 1),
-        (4, 9, 0.5, 0.8),
-        (16, 1, 0.001, 16**0.16),
+        (4, 9, 0.5, 1),
+        (16, 1, 0.001, 16**0.15),
         (100, 1, 0.001, 1.9),
     ],
 )
@@ -128,6 +128,23 @@ def test_damped_step_makes_up_for_the_rate(arithmetic, rate_factor, gain):
     unit = torch.cat([torch.eye(32, 128).flatten(), torch.ones(128)])
     step = outer_step(arithmetic, layout, unit / 0.085, rate_factor * unit, damping=Damping(rate_factor, 32))
     torch.testing.assert_close(step, torch.cat([gain * rate_factor * unit[:-128], unit[-128:]]), rtol=1e-4, atol=0)
+
+
+@pytest.mark.parametrize(("size", "boost"), [(0.085, 1), (0.14, 0.81906), (0.16, 0.5 ** (1 / 3))])
+def test_noisy_damped_step_is_shortened(arithmetic, size, boost):
+    layout, value = FragmentLayout.build({"bias": (8,)}, 1), torch.ones(8)
+    step = outer_step(arithmetic, layout, value, 0.5 * size * value, damping=Damping(0.5, 32))
+    torch.testing.assert_close(step, boost * size * value)
+
+
+@pytest.mark.parametrize(("at_step", "boost"), [(143, 1), (144, FULL_BOOST)])
+def test_large_updates_that_agree_are_boosted_only_after_six_intervals(arithmetic, at_step, boost):
+    value = torch.ones(8)
+    outer = OuterSteps(value, FragmentLayout.build({"bias": (8,)}, 1), SyncerConfig(), arithmetic)
+    outer.optimizer.load_state_dict({"momentum": torch.full((8,), 1e-6)})
+    outer.step(torch.full((8,), 0.1), 4, num_steps=24, outer_step=at_step)
+    nesterov = 1.35 / math.sqrt(1.35**2 + 0.35**4 / (1 - 0.35**2))
+    assert (1 - value).tolist() == pytest.approx([0.1 * boost * nesterov] * 8, rel=1e-4)
 
 
 @pytest.mark.parametrize(

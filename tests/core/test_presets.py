@@ -43,11 +43,11 @@ def test_merge_rule_is_inferred_and_survives_serialization(given, rule):
     ("given", "num_learners", "length"),
     [
         ({}, 1, 1.0),
-        ({}, 4, 4**0.16),
+        ({}, 4, 4**0.15),
         ({"outer_lr": 1.0}, 4, 1.0),
         ({"preset": "paper", "outer_momentum": 0.0}, 4, 0.7),
         ({"preset": "low-bandwidth"}, 1, 1.0),
-        ({"preset": "low-bandwidth"}, 4, 4**0.16),
+        ({"preset": "low-bandwidth"}, 4, 4**0.15),
         ({"preset": "low-bandwidth"}, 100, 1.9),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, 4, 0.5),
         ({"outer_boost": 2, "outer_lr": 0.4}, 4, 0.8),

@@ -6,7 +6,7 @@ One learner's update is applied as it is. With several, everything follows from 
 
     s = ‖Δ‖ / ‖Θ‖ · n² / c               n is 1, and falls to 0 as Δ continues the direction of the earlier steps.
     c' = √(0.02 / s)                     Between 1/2 and 1. The learners trained at c times their rate, and next use c'.
-    B = (0.085 √(k / 24) / s)^0.4        This is the boost, between 0.8 and M^0.16.
+    B = (0.085 √(k / 24) / s)^0.4        This is the boost, between c^(1/3) and M^0.15. Its n is 1 at first.
 
     Δ ← equalize(Δ)
     b ← μ b + Δ                          μ = 0.7 (1 - c / √M) · min(k / 24, 1), or 0 at the start of a run
@@ -44,10 +44,10 @@ WHITENING_POWER = 1.25  # With 1, whitening would only make up for the lower rat
 
 USUAL_STEPS = 24  # the default interval
 UNBOOSTED_SIZE = 0.085  # after that many steps
-MIN_BOOST = 0.8
 # These two were fitted to DPO at a low rate, whose progress changes by twice as much as the boost.
-BOOST_EXPONENT = 0.16
+BOOST_EXPONENT = 0.15
 ADAPTER_BOOST_EXPONENT = 0.22
+NUM_AGREEING_INTERVALS = 6  # The first updates agree whatever their noise, and a boost would make them overshoot.
 
 MAX_MOMENTUM = 0.7
 NUM_EARLY_INTERVALS = 3  # The direction of the updates turns so quickly at first that these have no momentum.
@@ -84,22 +84,25 @@ class DefaultRule(Rule):
         if context.num_learners == 1:
             return self.nesterov_step(update, context, boost=1.0, momentum=0.0)
         rate_factor = context.damping.rate_factor if context.damping else 1.0
-        boost = self._boost(self.size(update, context) / rate_factor, context)
+        boost = self._boost(update, rate_factor, context)
         self._equalize(update, context, boost)
         return self.nesterov_step(update, context, boost, self._momentum(rate_factor, context))
 
-    def _boost(self, size: float, context: Context) -> float:
+    def _boost(self, update: MergedUpdate, rate_factor: float, context: Context) -> float:
         """Return B. By default it stays below 2, at which a direction that has converged would oscillate."""
+        is_early = context.outer_step < NUM_AGREEING_INTERVALS * context.num_steps
+        size = (self.relative_size(update) if is_early else self.size(update, context)) / rate_factor
         if self.adapters:
             # Each of its two factors learns in proportion to the other, so a short step also slows the later ones.
-            wanted = max(math.sqrt(UNDAMPED_SIZE / size), 1.0)
+            wanted = math.sqrt(UNDAMPED_SIZE / size)
             limit = math.pow(context.num_learners, ADAPTER_BOOST_EXPONENT)
         else:
             # Like a random walk, the noise grows with the square root of the steps.
             wanted = math.pow(UNBOOSTED_SIZE * math.sqrt(max(context.num_steps, 1) / USUAL_STEPS) / size, 0.4)
             limit = math.pow(context.num_learners, BOOST_EXPONENT)
         boost = min(wanted, limit, 2 - 1 / math.sqrt(context.num_learners))
-        return max(1 + self.config.outer_boost * (max(boost, MIN_BOOST) - 1), MIN_BOOST)
+        least = math.pow(rate_factor, 1 / 3)  # Only a step that whitening lengthens is shortened.
+        return max(1 + self.config.outer_boost * (max(boost, least) - 1), least)
 
     def _equalize(self, update: MergedUpdate, context: Context, boost: float) -> None:
         """Lengthen the weak directions of each matrix, including the embeddings."""
