@@ -438,9 +438,11 @@ class _FinishedRun:
             return coverage.num_unread
         has_lost_merges = self._run.has_had("restore", "fill_disk")
         was_too_late = any(service.name in self._world.returned_when_done for service in self._run.learners)
-        is_reported = any(isinstance(event, events.Warned) and "left unread" in event.text for event in self._tape)
-        is_excused = self._has_lost_readers(coverage, self._tape[:last_merge]) or (has_lost_merges and was_too_late)
-        return coverage.num_unread if is_reported and is_excused else 0
+        for at, event in enumerate(self._tape):
+            is_report = isinstance(event, events.Warned) and "left unread" in event.text
+            if is_report and (self._has_lost_readers(coverage, self._tape[:at]) or (has_lost_merges and was_too_late)):
+                return coverage.num_unread
+        return 0
 
     def _has_lost_readers(self, coverage: Coverage, tape: list[events.Event]) -> bool:
         """Return whether each reader of a dataset was stopped for good, was evicted, or took no step for an hour."""

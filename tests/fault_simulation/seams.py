@@ -99,6 +99,7 @@ def install() -> None:
     replace("cli.syncer:_logging_to", lambda *_: contextlib.nullcontext())
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
     replace("processes.heartbeat:_MainThreadProbe", lambda: None)  # inspects the native thread
+    replace("links.port.learner_ids:_lock", threads.ModuleLock())
     GlobalState.merge = _recording(GlobalState.merge)
     GlobalState.round_final = _recording(GlobalState.round_final)
     # `interleave_datasets` prefetches from its sources in a thread pool.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import queue
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
@@ -60,6 +60,19 @@ class Lock:
         self._waiters.notify_all()
 
     __enter__, __exit__ = acquire, release
+
+
+class ModuleLock:
+    """A lock in a global variable. Each process has its own, so one that is killed with it blocks no other."""
+
+    def __init__(self) -> None:
+        self._locks: defaultdict[Process, Lock] = defaultdict(Lock)
+
+    def __enter__(self) -> None:
+        self._locks[current_process()].acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._locks[current_process()].release()
 
 
 class Condition(Waiters):
