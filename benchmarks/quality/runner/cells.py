@@ -72,7 +72,7 @@ _SPOT = {"links": "regions", "failures": Failures(mean_up_seconds=1800, away_sec
 _LARGER = Recipe("bpe", 0.002, num_steps=1650, batch_size=24, family="Larger Llama", warmup_share=0.4)
 _SECOND = Recipe("code", 0.008, num_steps=1200, batch_size=16, family="Larger GPT-NeoX")
 # This trains 1.52 M parameters once on 30.7 M tokens.
-_PYTHIA = Recipe("pythia", 0.001, num_steps=7500, batch_size=32, family="Pythia")
+_PYTHIA = Recipe("pythia", 0.001, num_steps=7500, batch_size=128)
 # The number of steps limits the loss of this recipe.
 _SHORT = Recipe("adamw", 0.015, num_steps=240, batch_size=12, family="Tiny OPT", warmup_share=0, reads_chains=True)
 

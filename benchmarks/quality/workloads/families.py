@@ -55,16 +55,6 @@ LONG_CONTEXT_FAMILIES: dict[str, dict[str, Any]] = {
         "num_hidden_layers": 3,
         "max_position_embeddings": LONG_CONTEXT,
     },
-    # This is Pythia-14M, with its "small init" for all matrices.
-    "Pythia": {
-        "model_type": "gpt_neox",
-        "hidden_size": 128,
-        "intermediate_size": 512,
-        "num_hidden_layers": 6,
-        "num_attention_heads": 4,
-        "initializer_range": (2 / (5 * 128)) ** 0.5,
-        "max_position_embeddings": LONG_CONTEXT,
-    },
 }
 _EVALUATION_BATCH_SIZE = 16  # It divides the size of every held-out set.
 

@@ -124,7 +124,7 @@ class Learner:
                 momentum.restore()
         else:
             correction = self._clipping_correction(self._llama.flat.grad.norm())
-            betas = 0.9**self.schedule.momentum_power, 0.999
+            betas = 0.9**self.schedule.momentum_power, self._task.beta2
             self._llama.optimizer.param_groups[0].update(lr=self._lr, weight_decay=weight_decay, betas=betas)
             self._llama.optimizer.step(correction)
         self.num_tokens += inputs.numel()

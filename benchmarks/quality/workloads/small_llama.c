@@ -69,14 +69,18 @@ __attribute__((constructor)) static void compute_rotary_angles(void) {
 }
 
 // out += left @ right, in tiles that fit the registers. `left` has the given strides, and the others are contiguous.
+// The weights and gradients of the largest model do not fit the cache, so each tile fetches those that come next.
 static inline void multiply(float *out, const float *left, int row_stride, int inner_stride, const float *right,
                             int num_rows, int num_inner, int num_columns) {
     for (int row = 0; row < num_rows; row += TILE_ROWS) {
         for (int column = 0; column < num_columns; column += 2 * NUM_LANES) {
             Lanes sums[TILE_ROWS][2] = {0};
+            EACH(i, TILE_ROWS) EACH(j, 2) __builtin_prefetch((Lanes *)(out + (row + i) * num_columns + column) + j, 1);
 #pragma GCC unroll 4
             EACH(inner, num_inner) {
                 const Lanes *line = (const Lanes *)(right + inner * num_columns + column);
+                __builtin_prefetch(inner_stride == 1 ? left + (row + TILE_ROWS) * row_stride + inner * TILE_ROWS
+                                                     : left + row + NUM_LANES + inner * inner_stride);
                 EACH(i, TILE_ROWS) EACH(j, 2) sums[i][j] += left[(row + i) * row_stride + inner * inner_stride] * line[j];
             }
             EACH(i, TILE_ROWS) EACH(j, 2) ((Lanes *)(out + (row + i) * num_columns + column))[j] += sums[i][j];
@@ -340,18 +344,18 @@ double batch_loss(Model *d_model, const Model *model, const int64_t *inputs, con
     return loss * scale;
 }
 
-// Clip the gradient's norm to 1 and multiply it by `scale`. Then take step number `step` of AdamW with PyTorch's defaults.
+// Clip the gradient's norm to 1 and multiply it by `scale`. Then take step number `step` of AdamW.
 void adamw(float *restrict weights, const float *restrict gradient, float *restrict mean, float *restrict variance,
-           int step, float lr, float weight_decay, float scale, float beta) {
+           int step, float lr, float weight_decay, float scale, float beta, double beta2) {
     const int size = sizeof(Model) / sizeof(float);
     float squares = 0;
     EACH(i, size) squares += gradient[i] * gradient[i];
     float clip = scale / fmaxf(sqrtf(squares), 1);
-    float rate = lr / (1 - pow(beta, step)), correction = 1 / sqrt(1 - pow(0.999, step));
+    float rate = lr / (1 - pow(beta, step)), correction = 1 / sqrt(1 - pow(beta2, step)), variance_weight = 1 - beta2;
     EACH(i, size) {
         float clipped = clip * gradient[i];
         mean[i] += (1 - beta) * (clipped - mean[i]);
-        variance[i] += 0.001f * (clipped * clipped - variance[i]);
+        variance[i] += variance_weight * (clipped * clipped - variance[i]);
         float deviation = sqrtf(fmaxf(variance[i], FLT_MIN));  // the fast root of a denormal number is not finite
         weights[i] -= lr * weight_decay * weights[i] + rate * mean[i] / (deviation * correction + 1e-8f);
     }

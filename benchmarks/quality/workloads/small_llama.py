@@ -29,7 +29,7 @@ def _compile(**sizes: int) -> ctypes.CDLL:
         library = ctypes.CDLL(f"{directory}/llama.so")
     library.batch_loss.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int]
     library.batch_loss.restype = ctypes.c_double
-    library.adamw.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int, *[ctypes.c_float] * 4]
+    library.adamw.argtypes = [*[ctypes.c_void_p] * 4, ctypes.c_int, *[ctypes.c_float] * 4, ctypes.c_double]
     library.forward.argtypes = [ctypes.c_void_p] * 4
     library.backward.argtypes = [ctypes.c_void_p] * 5
     return library
@@ -65,7 +65,7 @@ class CompiledAdamW(torch.optim.AdamW):
         (group,) = self.param_groups
         num_steps = int(self._num_steps.add_(1))
         pointers = [tensor.data_ptr() for tensor in (self._flat, self._flat.grad, *self._moments)]
-        self._library.adamw(*pointers, num_steps, group["lr"], group["weight_decay"], scale, group["betas"][0])
+        self._library.adamw(*pointers, num_steps, group["lr"], group["weight_decay"], scale, *group["betas"])
 
 
 class SmallLlama:

@@ -23,7 +23,7 @@ class Task:
     num_experts: int = 1  # with more, the model is a Mixtral that routes each token to two
     warmup_share: float = 0.05
     cosine_floor: float | None = None  # With it, the rate falls along a cosine to this share, instead of linearly to 0.
-    beta2: float = 0.999  # The C implementation has only this value.
+    beta2: float = 0.999
     weight_decay: float = 0.0
     muon: bool = False  # for the matrices of the layers
     post_training: str | None = None  # a method in methods.py
@@ -56,11 +56,13 @@ TASKS = {
     "width_128": replace(_ENGLISH, vocab_size=1024, llama=(2, 128, 320)),
     "bpe": _BPE,
     "code": replace(_BPE, text="more_torch", vocab_size=2048),
-    # These are the settings of pythia-14m.yml in EleutherAI/pythia, except for the batch and the vocabulary.
+    # A Llama is trained with the optimizer, the schedule and the "small init" of pythia-14m.yml in EleutherAI/pythia.
     "pythia": Task(
         num_steps=7500,
         text="debian",
-        vocab_size=1280,
+        llama=(4, 96, 256),
+        vocab_size=5632,
+        initial_std=(2 / (5 * 96)) ** 0.5,
         warmup_share=0.01,
         cosine_floor=0.1,
         beta2=0.95,

@@ -26,9 +26,9 @@ _PACKAGES = {
     "dict-gcide": Path("/usr/share/dictd/gcide.dict.dz"),
     "linux-source-6.1": Path("/usr/src/linux-source-6.1.tar.xz"),
 }
-_LINUX_FILES = re.compile(r"[^/]+/(Documentation/(?!translations/).*\.rst|(block|kernel|lib|mm|security)/.*\.c)")
+_LINUX_FILES = re.compile(r"[^/]+/(Documentation/(?!translations/).*\.rst|(block|fs|kernel|lib|mm|security)/.*\.c)")
 # These are enough for one pass of the longest run.
-_NUM_BPE_CHUNKS = {"english": 9500, "torch": 1000, "more_torch": 5000, "debian": 36_000}
+_NUM_BPE_CHUNKS = {"english": 9500, "torch": 1000, "more_torch": 5000, "debian": 52_000}
 _NUM_HELD_OUT = 40_000  # sequences of a corpus
 _CHUNK = 2048  # characters; a chunk is either trained on or held out
 
