@@ -1,5 +1,6 @@
 """Tests that what learners leave in ``output_dir`` does not block a script which requires an empty one."""
 
+import ast
 import importlib.util
 import sys
 from pathlib import Path
@@ -8,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from transformers import TrainingArguments, trainer_utils
 
-from hf_diloco.integrations.trainer import directories
+from hf_diloco.integrations.trainer import directories, empty_check
 from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
 
 pytestmark = pytest.mark.fast
@@ -49,6 +50,22 @@ def is_refused(learner, monkeypatch, tmp_path_factory):
         return False
 
     return is_refused
+
+
+@pytest.mark.parametrize(
+    ("test", "is_check"),
+    [
+        ("os.path.exists(out) and os.listdir(out) and not overwrite", True),
+        ("checkpoint is None and len(os.listdir(out)) != 0", True),
+        ("any(Path(out).iterdir())", True),
+        ("not os.listdir(data)", False),
+        ("len(os.listdir(data)) == 0", False),
+        ("'train.txt' not in os.listdir(data)", False),
+    ],
+)
+def test_refusal_of_missing_data_is_no_check_for_an_empty_directory(monkeypatch, test, is_check):
+    monkeypatch.setattr(empty_check, "tree_of", lambda module: ast.parse(f"if {test}: raise ValueError"))
+    assert empty_check.requires_empty_directory() == is_check
 
 
 def arguments(out, *names):

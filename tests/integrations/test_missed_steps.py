@@ -371,6 +371,47 @@ def test_skipped_end_is_named_and_keeps_what_hooks_may_use(caplog):
     assert "Captures waits for global_step 20 in on_step_end" in caplog.text
 
 
+@pytest.mark.parametrize("end", ["none", "later bound", "later step"])
+def test_flag_outlasts_an_unrelated_skipped_step(end, caplog):
+    class Reports(Profiles):
+        def on_step_end(self, args, state, control, **kwargs):
+            if state.global_step == 12:
+                print(self.is_running)
+
+    class EndsAtBound(Profiles):
+        def on_step_end(self, args, state, control, **kwargs):
+            Reports.on_step_end(self, args, state, control)
+            if state.global_step >= self.stop:
+                self.switch(False)
+
+    class EndsAtStep(Profiles):
+        def on_step_end(self, args, state, control, **kwargs):
+            Reports.on_step_end(self, args, state, control)
+            if state.global_step == self.stop:
+                self.switch(False)
+
+    callback = {"none": Reports, "later bound": EndsAtBound, "later step": EndsAtStep}[end](10, 90)
+    restart(callback)
+    assert callback.is_running
+    assert "switched off" not in caplog.text
+
+
+def test_stopped_profiler_can_be_read_but_writes_no_trace():
+    class Traces(Profiles):
+        def switch(self, is_running):
+            if is_running:
+                self.profiler.start()
+            else:
+                self.profiler.stop()
+
+    callback, traces = Traces(10, 15), []
+    callback.profiler = torch.profiler.profile(on_trace_ready=traces.append)
+    restart(callback)
+    assert not torch.autograd._profiler_enabled()
+    assert callback.profiler.events() is not None
+    assert not traces
+
+
 def test_replayed_torch_profiler_is_stopped():
     callback, profiler = Profiles(10, 15), torch.autograd.profiler.profile()
     callback.switch = lambda is_running: profiler.__enter__() if is_running else profiler.__exit__(None, None, None)

@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCo, last_checkpoint
 from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.integrations.trainer.stale_copies import keeps_order
+from hf_diloco.integrations.trainer.stale_copies import keeps_order, keeps_singular_vectors
 from hf_diloco.model.stash import Backup
 
 pytestmark = pytest.mark.fast
@@ -58,6 +58,18 @@ def test_weights_of_a_nearby_step_change_the_order_even_if_most_rows_are_equal(s
     changed = earlier[len(weight) * 3 // 4 :]
     changed += 0.03 * torch.randn(changed.shape)
     assert not keeps_order(weight.to(dtype), earlier.to(dtype))
+    assert not keeps_singular_vectors(weight.to(dtype), earlier.to(dtype))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("shape", [(8, 8), (200, 48), (48, 200)])
+def test_change_of_the_singular_values_differs_from_a_copy(shape, dtype):
+    torch.manual_seed(0)
+    weight = torch.randn(shape).to(dtype)
+    left, values, right = torch.linalg.svd(weight.float(), full_matrices=False)
+    assert keeps_singular_vectors(weight, (left[:, :2] * values[:2] @ right[:2]).to(dtype))
+    assert keeps_singular_vectors(weight, (left @ right).to(dtype))
+    assert not keeps_singular_vectors(weight, weight.lerp(torch.randn(shape).to(dtype), 0.3))
 
 
 class SwapsInInitialWeights(TrainerCallback):
@@ -124,6 +136,23 @@ def test_protected_rows_at_the_last_step_are_kept(run, caplog):
     trainer.add_callback(Protects())
     run.train(trainer)
     assert torch.equal(exported(run)[name][1:], protected)
+    assert WARNING not in caplog.text
+
+
+def test_average_of_the_steps_since_joining_is_kept(run, caplog):
+    run, trainer = late_learner(run)
+    average = torch.optim.swa_utils.AveragedModel(Model())
+
+    class Averages(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            average.update_parameters(model)
+            if control.should_training_stop:
+                model.load_state_dict(average.module.state_dict())
+
+    trainer.add_callback(Averages())
+    run.train(trainer)
+    assert average.n_averaged > 4
+    torch.testing.assert_close(exported(run), dict(average.module.state_dict()))
     assert WARNING not in caplog.text
 
 

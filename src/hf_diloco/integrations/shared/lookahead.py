@@ -14,10 +14,11 @@ import linecache
 import os
 import sys
 import traceback
-import warnings
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
 from typing import Any
+
+from hf_diloco.integrations.shared.sources import name_of, parse
 
 _INTEGRATIONS = ("DiLoCo", "DiLoCoCallback")
 _LIBRARIES = {"hf_diloco", "torch", "accelerate", "transformers", "diffusers", "peft", "datasets"}
@@ -38,7 +39,7 @@ def joins_later() -> bool:
         kinds = value.__mro__ if issubclass(type(value), type) else type(value).__mro__
         if any(kind.__name__ in _INTEGRATIONS and kind.__module__.startswith("hf_diloco.") for kind in kinds):
             return True
-        if value is None and not isinstance(node, ast.Call) and _name_of(node) in _INTEGRATIONS:  # not imported yet
+        if value is None and not isinstance(node, ast.Call) and name_of(node) in _INTEGRATIONS:  # not imported yet
             return True
     return False
 
@@ -46,9 +47,9 @@ def joins_later() -> bool:
 def trains_later() -> bool:
     """Return whether the rest of the program may call ``train()`` on an object that is named or built as a trainer."""
     nodes = [node for node, _ in _nodes_ahead()]
-    built = (node for node in nodes if isinstance(node, ast.Assign) and "trainer" in _name_of(node.value).lower())
-    trainers = {_name_of(target) for node in built for target in node.targets}
-    receivers = (_name_of(node.value) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "train")
+    built = (node for node in nodes if isinstance(node, ast.Assign) and "trainer" in name_of(node.value).lower())
+    trainers = {name_of(target) for node in built for target in node.targets}
+    receivers = (name_of(node.value) for node in nodes if isinstance(node, ast.Attribute) and node.attr == "train")
     return any(name in trainers or "trainer" in name.lower() for name in receivers)
 
 
@@ -118,12 +119,7 @@ def _definitions(path: str) -> list[ast.FunctionDef]:
 
 @functools.cache
 def _parse(path: str) -> ast.AST:
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python reported them when it compiled the file
-            return ast.parse("".join(linecache.getlines(path)))
-    except (SyntaxError, ValueError):
-        return ast.parse("")
+    return parse("".join(linecache.getlines(path)))
 
 
 def _value_of(node: ast.AST, names: _Names) -> Any:
@@ -131,10 +127,3 @@ def _value_of(node: ast.AST, names: _Names) -> Any:
     if isinstance(node, ast.Attribute) and issubclass(type(module := _value_of(node.value, names)), ModuleType):
         return vars(module).get(node.attr)
     return names.get(node.id) if isinstance(node, ast.Name) else None
-
-
-def _name_of(node: ast.AST) -> str:
-    """Return the last name in a variable, attribute, import or call, or an empty string."""
-    if isinstance(node, ast.Call):
-        return _name_of(node.func)
-    return node.name if isinstance(node, ast.alias) else getattr(node, "id", getattr(node, "attr", ""))

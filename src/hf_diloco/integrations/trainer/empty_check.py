@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import ast
-import inspect
 import sys
-import warnings
 from types import ModuleType
+
+from hf_diloco.integrations.shared.sources import name_of, tree_of
 
 _LISTINGS = {"listdir", "scandir", "iterdir"}
 
 
 def requires_empty_directory() -> bool:
-    """Return whether the script, or a module that looks for its checkpoint, raises depending on a directory's list."""
+    """Return whether the script, or a module that looks for its checkpoint, raises if a directory has entries."""
     modules = [module for name, module in list(sys.modules.items()) if _may_look_for_checkpoint(name, module)]
     return any(map(_has_check, modules))
 
@@ -25,13 +25,13 @@ def _may_look_for_checkpoint(name: str, module: ModuleType) -> bool:
 
 
 def _has_check(module: ModuleType) -> bool:
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python reported them when it compiled the file.
-            tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError, SyntaxError):  # It has no source, or the file has changed.
+    conditions = (node for node in ast.walk(tree_of(module)) if isinstance(node, ast.If))
+    return any(_has_entries(node.test) for node in conditions if any(isinstance(one, ast.Raise) for one in node.body))
+
+
+def _has_entries(test: ast.AST) -> bool:
+    """Return whether a test asks for a directory with entries. ``not`` and ``== 0`` ask for an empty one."""
+    operators = [test.op] if isinstance(test, ast.UnaryOp) else getattr(test, "ops", [])
+    if any(isinstance(operator, ast.Not | ast.Eq | ast.Lt | ast.NotIn) for operator in operators):
         return False
-    conditions = (node for node in ast.walk(tree) if isinstance(node, ast.If))
-    refusals = (node.test for node in conditions if any(isinstance(one, ast.Raise) for one in node.body))
-    names = (getattr(node, "id", getattr(node, "attr", "")) for test in refusals for node in ast.walk(test))
-    return not _LISTINGS.isdisjoint(names)
+    return name_of(test) in _LISTINGS or any(map(_has_entries, ast.iter_child_nodes(test)))

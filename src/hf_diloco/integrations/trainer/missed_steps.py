@@ -209,8 +209,9 @@ class MissedSteps:
         """Send ``on_step_end``, and switch off what the callback has just begun if it waits for a skipped end."""
         asked, first_step, current_step = Comparisons(), self._catch_ups[key].step, count - 1
         _send_watched(partial(send, may_stop=False), WatchedStep(count, current_step, asked))
-        if skipped := [step for step in asked.equal if first_step <= step < current_step]:
-            self._switched_on[key].switch_off()
+        skipped = [step for step in asked.equal if first_step <= step < current_step]
+        # If it also waits for a later step, that may be the end.
+        if skipped and max(asked.equal) <= current_step and self._switched_on[key].switch_off():
             text = (
                 "%s The callback %s waits for global_step %d in on_step_end, which this process has skipped. The flags "
                 "and the profiler that it switched on at step %d are switched off. To decide yourself, test with >=."

@@ -4,8 +4,12 @@ Such a copy, for example a moving average, has not followed the earlier steps, a
 weights. A callback may swap it in for an evaluation. It is undone if it lasts until the learner's last upload.
 
 An edit differs from a copy in its values. Pruning, clipping, scaling and rounding keep the order of the weights that
-they change, whereas the weights of another step do not. An edit that changes the order, such as noise, is undone too,
-unless it spares some rows of each tensor, as a callback does that protects the embeddings of the old vocabulary.
+they change, and a truncation to a low rank keeps their singular vectors. The weights of another step keep neither. Any
+other edit, such as noise, is undone too, unless it spares some rows of each tensor, as a callback does that protects
+the embeddings of the old vocabulary.
+
+A change is also kept if it is no larger than all that this process has trained, because it then cannot lose the missed
+steps. That holds for an average of the latest steps, and for a small correction after each step.
 """
 
 from __future__ import annotations
@@ -21,10 +25,14 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.trainer.missed_steps import is_own_code
 from hf_diloco.model.stash import Backup
+from hf_diloco.model.stored import is_plain, local_shard
 
 logger = logging.getLogger(__name__)
 
 _NUM_COMPARED_VALUES = 1 << 18  # of each tensor
+_NUM_SAMPLES = 1024  # of each tensor, to estimate a distance
+_NUM_COMPARED_ROWS = 32
+_MAX_ASYMMETRY = 0.1  # It is about 1.4 for the weights of another step. This allows for rounding to bf16.
 _GROUP_SIZE = 16  # This divides the usual numbers of weights that share a scale in quantization.
 
 
@@ -37,6 +45,9 @@ class StaleCopies:
         self._joined_at = member.learner.global_step
         self._backup = Backup(member.parameters.run_tensors)
         self._has_backup = False
+        tensors = member.parameters.run_tensors() if self._joined_at else {}
+        shards = {name: local_shard(stored.tensor) for name, stored in tensors.items()}
+        self._first_values = {name: _sample(shard) for name, shard in shards.items() if is_plain(shard)}
         self._watched_event: str | None = None
         # A backup is expensive, so these events are not watched again before evaluations.
         self._harmless_events: set[str] = set()
@@ -78,20 +89,42 @@ class StaleCopies:
         self._backup.close()
 
     def _holds_copy(self) -> bool:
-        reordered: set[str] = set()
+        # For each reordered tensor, the squares of its change beyond those of this process's own training
+        excesses: dict[str, float] = {}
         partly_changed: set[str] = set()
         for name, before, after in self._backup.changes(self._member.parameters.shapes):
-            if not keeps_order(before, after):
-                reordered.add(name)
+            if not (keeps_order(before, after) or keeps_singular_vectors(before, after)):
+                old, first = _sample(before), self._first_values.get(name)
+                excesses[name] = _squared_distance(old, _sample(after)) - _squared_distance(old, first)
             if before.dim() > 1 and (before == after).flatten(1).all(dim=1).any():
                 partly_changed.add(name)
-        for reordered_on_rank, partly_changed_on_rank in self._member.data.gather((reordered, partly_changed)):
-            reordered = reordered | reordered_on_rank
-            partly_changed = partly_changed | partly_changed_on_rank
-        return bool(reordered - partly_changed)
+        of_ranks = self._member.data.gather((excesses, partly_changed))
+        spared = {name for _, names in of_ranks for name in names}
+        return sum(excess for of_rank, _ in of_ranks for name, excess in of_rank.items() if name not in spared) > 0
 
     def _on_any_rank(self, value: bool) -> bool:
         return any(self._member.data.gather(value))
+
+
+def _sample(shard: Tensor) -> Tensor:
+    stride = shard.numel() // _NUM_SAMPLES | 1  # An even one would keep hitting the same columns.
+    return shard.detach().reshape(-1)[::stride].to("cpu", copy=True).double()
+
+
+def _squared_distance(values: Tensor, others: Tensor | None) -> float:
+    """Compare two samples of a tensor. The result is 0 if the tensor has been replaced by one of another size."""
+    if others is None or others.shape != values.shape:
+        return 0.0
+    return float((values - others).square().sum().nan_to_num(math.inf))
+
+
+def keeps_singular_vectors(before: Tensor, after: Tensor) -> bool:
+    """Return whether an edit changes only the singular values of a matrix W, which makes (W' - W) Wᵀ symmetric."""
+    if before.dim() < 2:
+        return False
+    old, new = (matrix[:_NUM_COMPARED_ROWS].flatten(1).double() for matrix in (before, after))
+    products = (new - old) @ old.T
+    return bool((products.triu(1) - products.T.triu(1)).norm() < _MAX_ASYMMETRY * products.triu(1).norm())
 
 
 def keeps_order(before: Tensor, after: Tensor) -> bool:
