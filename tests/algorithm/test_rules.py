@@ -56,6 +56,7 @@ def test_rule_declares_what_it_needs(config, clips_together, keeps_gradient_norm
     rule = rule_of(config)
     assert (rule.clips_together, rule.keeps_gradient_norm, rule.damps) == (clips_together, keeps_gradient_norm, damps)
     assert rule.step_scale(0.25) == quarter_scale
+    assert rule.lengthens_memory == (config == SyncerConfig())
 
 
 @pytest.mark.parametrize("num_learners", [1, 4])

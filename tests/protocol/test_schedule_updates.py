@@ -75,6 +75,16 @@ def test_only_the_default_rule_clips_the_working_learners_together(settings, exp
     assert apply(schedules).num_clipped_together == expected
 
 
+@pytest.mark.parametrize(
+    ("settings", "num_learners", "expected"),
+    [({}, 3, 3), ({}, 1, 1), ({"merge": "rda"}, 3, 1), ({"preset": "paper"}, 3, 1)],
+)
+def test_only_the_default_rule_lengthens_the_memory_of_adam(settings, num_learners, expected):
+    members, schedules = start(**settings)
+    add_learners(members, *[1] * num_learners)
+    assert apply(schedules, progress=0.5).memory_factor == expected
+
+
 @pytest.mark.parametrize(("expected_learners", "decay_factor"), [(1, 1.0), (2, 0.5**0.5), (16, 0.25)])
 def test_given_number_of_learners_fixes_the_weight_decay(expected_learners, decay_factor):
     members, schedules = start(expected_learners=expected_learners, merge="rda", weight_decay_exponent=0.5)

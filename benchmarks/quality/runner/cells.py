@@ -136,6 +136,8 @@ RULE = {
     "eighth-home": Cell(_job(_at(1 / 8), links="home"), HOME),
     "third-short-steps": Cell(_job(_at(1 / 3), step_seconds=3, num_fragments=12), CLOSE),
     "third-muon": Cell(_job(_at(1 / 3, task="scaled_muon")), MUON),
+    # A learner sees most tokens less than once within the 20 steps that a β₂ of 0.95 remembers.
+    "rare-tokens": Cell(_job(_at(1 / 6, task="scaled_rare", batch_size=32)), CLOSE),
     "large-batch": Cell(_job(_at(1 / 3, batch_size=192)), CLOSE),
     "spot": Cell(_job(_at(1 / 3, batch_size=16, num_steps=1500), **_SPOT), CLOSE),
     "long": Cell(_job(_LONG_RECIPE, num_fragments=4), CLOSE),

@@ -11,6 +11,7 @@ import torch
 import transformers
 from torch import Tensor, nn
 
+from hf_diloco.algorithm.batch_scaling import raised_beta
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.learner.momentum import MomentumScaling
@@ -119,12 +120,12 @@ class Learner:
             for optimizer in self._optimizers:
                 optimizer.param_groups[0].update(lr=self._lr, weight_decay=weight_decay)
                 momentum = MomentumScaling(optimizer)
-                momentum.scale(self.schedule.momentum_power)
+                momentum.scale(self.schedule)
                 optimizer.step()
                 momentum.restore()
         else:
             correction = self._clipping_correction(self._llama.flat.grad.norm())
-            betas = 0.9**self.schedule.momentum_power, self._task.beta2
+            betas = 0.9**self.schedule.momentum_power, raised_beta(self._task.beta2, self.schedule.memory_factor)
             self._llama.optimizer.param_groups[0].update(lr=self._lr, weight_decay=weight_decay, betas=betas)
             self._llama.optimizer.step(correction)
         self.num_tokens += inputs.numel()

@@ -50,6 +50,7 @@ TASKS = {
     "llama-0.1m": Task(text="nn/**/*.py", num_steps=500),
     # Pre-training on BPE tokens
     "scaled": _SCALED,
+    "scaled_rare": replace(_SCALED, vocab_size=4096, beta2=0.95),
     "scaled_muon": replace(_SCALED, muon=True),
     "scaled_experts": replace(_SCALED, llama=(2, 64, 32), num_experts=16),
     "scaled_sites": replace(_SCALED, other_text="more_torch"),

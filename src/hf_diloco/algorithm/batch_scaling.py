@@ -12,9 +12,14 @@ to cover the recipe's distance in 1/G of the steps, on gradients that are √G t
 
     rate ← rate · √G        weight decay ← weight decay · √G        β₁ ← β₁^G
 
-The decay and the momentum thus span the same examples as in the recipe. Adam's β₂ stays as it is, because its bias
-correction assumes a constant value, so that a change during a run would make the steps jump. For the same reason, β₁ is
-never raised: early in a run, that would make the steps too long.
+The decay and the momentum thus span the same examples as in the recipe. β₁ is never raised: Adam's bias correction
+assumes a constant value, so that would make the steps too long early in a run.
+
+With or without a recipe, each of M learners sees only a part of the combined batch, so its second moment forgets a rare
+token before that token returns. Adam then pushes the token's probability down at full speed, and the model ends up
+predicting it too rarely. The default rule therefore lets the second moment span the examples of the combined batch:
+
+    β₂ ← β₂^(1/M)
 """
 
 from __future__ import annotations
@@ -26,6 +31,9 @@ from typing import NamedTuple
 # The square root assumes that noise dominates the gradient, which ends as the batch grows. A recipe at its best rate
 # tolerates twice that rate on 16 learners, but diverges at four times.
 MAX_SCALED_GROWTH = 4.0
+# A memory of 100 steps still follows a sudden rise of the gradients. Its bias correction also ends soon enough that the
+# steps hardly jump when M changes. A script that has a higher β₂ keeps it.
+MAX_RAISED_BETA = 0.99
 # Measured speeds vary by about this much, which is no reason to give up steps of a constant size.
 _WHOLE_PARTS_TOLERANCE = 0.1
 
@@ -76,3 +84,8 @@ def scaling_for(growth: float) -> Scaling:
     growth = min(growth, MAX_SCALED_GROWTH)
     whole_growth = float(round(growth)) if growth >= 1 else 1 / round(1 / growth)
     return Scaling(math.sqrt(growth), math.sqrt(whole_growth), max(whole_growth, 1.0))
+
+
+def raised_beta(beta: float, memory_factor: float) -> float:
+    """Return the β₂ with which Adam's second moment spans ``memory_factor`` times as many steps."""
+    return max(beta, min(math.pow(beta, 1 / memory_factor), MAX_RAISED_BETA))

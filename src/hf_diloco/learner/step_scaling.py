@@ -52,7 +52,7 @@ class StepScaling:
         self._during_steps(lambda: damping.lower(self.schedule.damping_factor), damping.restore, is_innermost=True)
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
         self._during_steps(self._scale_rates, lambda: restore_rates(optimizer), after=self._end_step)
-        self._during_steps(lambda: momentum.scale(self.schedule.momentum_power), momentum.restore)
+        self._during_steps(lambda: momentum.scale(self.schedule), momentum.restore)
 
     def _during_steps(self, change: Callable[[], None], undo: Callable[[], None], **options: Any) -> None:
         self._hooks.callback(around_steps(self._optimizer, before=change, undo=undo, **options))

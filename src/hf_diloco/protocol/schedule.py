@@ -77,6 +77,7 @@ class Schedule(NamedTuple):
     # This limits a rate that the script sets itself. See learner/script_rate.py.
     rate_limit: float = NO_RATE_LIMIT
     damping_factor: float = 1.0  # This is the part of `rate_factor` that the syncer makes up for.
+    memory_factor: float = 1.0  # Adam's second moment spans this many times the steps. See algorithm/batch_scaling.py.
 
     @property
     def undamped_factor(self) -> float:

@@ -57,6 +57,7 @@ class Rule(ABC):
     notice: ClassVar[str | None] = None  # replaces the name when a run starts
     clips_together: ClassVar[bool] = False  # Learners clip their gradients as for the combined batch (clipping.py).
     keeps_gradient_norm: ClassVar[bool] = False  # That clipping keeps a gradient's length when learners join or leave.
+    lengthens_memory: ClassVar[bool] = False  # Learners raise Adam's second beta (batch_scaling.py).
     damps: ClassVar[bool] = False  # Learners lower their rate by `rate_factor`.
     first_rate_factor: ClassVar[float] = 1.0  # They begin to do so when it falls below this.
 

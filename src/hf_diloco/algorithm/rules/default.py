@@ -61,6 +61,7 @@ class DefaultRule(Rule):
     description = "average in which each row keeps its typical length (rms)"
     clips_together = True
     keeps_gradient_norm = True
+    lengthens_memory = True
     damps = True
 
     @classmethod
