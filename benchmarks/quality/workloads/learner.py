@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from hf_diloco.algorithm.batch_scaling import raised_beta
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.learner.momentum import MomentumScaling
+from hf_diloco.learner.momentum import MomentumScaling, RaisedBeta
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from workloads.data import Examples, batches, held_out
 from workloads.muon import muon_optimizers
@@ -119,9 +119,11 @@ class Learner:
             torch._foreach_mul_([weight.grad for weight in self.weights.values()], self._clipping_correction(norm))
             for optimizer in self._optimizers:
                 optimizer.param_groups[0].update(lr=self._lr, weight_decay=weight_decay)
-                momentum = MomentumScaling(optimizer)
-                momentum.scale(self.schedule)
+                momentum, second_beta = MomentumScaling(optimizer), RaisedBeta(optimizer)
+                momentum.scale(self.schedule.momentum_power)
+                second_beta.apply(self.schedule.memory_factor)
                 optimizer.step()
+                second_beta.restore()
                 momentum.restore()
         else:
             correction = self._clipping_correction(self._llama.flat.grad.norm())

@@ -7,7 +7,6 @@ from typing import Any
 
 from hf_diloco.algorithm.batch_scaling import MAX_RAISED_BETA, raised_beta
 from hf_diloco.learner.weight_decay import unwrap_optimizer, uses_muon
-from hf_diloco.protocol.schedule import Schedule
 
 # These are implementations of the same rule. Variants that tune their own rate or need no schedule have other names.
 _ADAM = re.compile(r"(Paged|Fused|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
@@ -19,40 +18,60 @@ def is_scalable(optimizer: Any) -> bool:
 
 
 class MomentumScaling:
-    """Changes the decay of the moments for one step, so that schedulers and checkpoints keep the script's values."""
+    """Raises the momentum to a power for one step, so that schedulers and checkpoints keep the script's value."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer
-        self._is_scalable = is_scalable(optimizer)
         self._originals: list[tuple[dict[str, Any], str, Any]] = []
 
-    def scale(self, schedule: Schedule) -> None:
-        """Change Adam's betas or Muon's momentum in each parameter group."""
-        if schedule.momentum_power != 1:
-            self._lower_momentum(schedule.momentum_power)
-        if schedule.memory_factor != 1 and self._is_scalable:
-            self._lengthen_memory(schedule.memory_factor)
-
-    def _lower_momentum(self, power: float) -> None:
+    def scale(self, power: float) -> None:
+        """Change Adam's first beta or Muon's momentum in each parameter group."""
+        if power == 1:
+            return
         for group in self._optimizer.param_groups:
             if betas := group.get("betas"):
-                self._change(group, "betas", (betas[0] ** power, *betas[1:]))
+                self._originals.append((group, "betas", betas))
+                group["betas"] = (betas[0] ** power, *betas[1:])
             if momentum := group.get("momentum"):
-                self._change(group, "momentum", momentum**power)
-
-    def _lengthen_memory(self, factor: float) -> None:
-        for group in self._optimizer.param_groups:
-            betas = group.get("betas")
-            # A tensor is left alone, because reading it might wait for the device.
-            if betas and isinstance(betas[1], float) and betas[1] < MAX_RAISED_BETA:
-                self._change(group, "betas", (betas[0], raised_beta(betas[1], factor), *betas[2:]))
-
-    def _change(self, group: dict[str, Any], name: str, value: Any) -> None:
-        self._originals.append((group, name, group[name]))
-        group[name] = value
+                self._originals.append((group, "momentum", momentum))
+                group["momentum"] = momentum**power
 
     def restore(self) -> None:
         """Undo :meth:`scale`. Safe to call more than once."""
         while self._originals:
             group, name, value = self._originals.pop()
             group[name] = value
+
+
+class RaisedBeta:
+    """Raises Adam's second beta for one step, and keeps any change that the optimizer itself makes to the betas."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizer = optimizer
+        self._is_scalable = is_scalable(optimizer)
+        self._changes: list[tuple[dict[str, Any], float, float]] = []  # the group, the script's value and ours
+
+    def apply(self, memory_factor: float) -> None:
+        """Make the second moment of each parameter group span ``memory_factor`` times as many steps."""
+        if memory_factor == 1 or not self._is_scalable:
+            return
+        for group in self._optimizer.param_groups:
+            betas = group.get("betas")
+            # A tensor is left alone, because reading it might wait for the device.
+            if betas and isinstance(betas[1], float) and betas[1] < MAX_RAISED_BETA:
+                raised = raised_beta(betas[1], memory_factor)
+                self._changes.append((group, betas[1], raised))
+                _set_second_beta(group, raised)
+
+    def restore(self) -> None:
+        """Undo :meth:`apply`. Safe to call more than once."""
+        while self._changes:
+            group, original, raised = self._changes.pop()
+            if group["betas"][1] is raised:
+                _set_second_beta(group, original)
+
+
+def _set_second_beta(group: dict[str, Any], value: float) -> None:
+    first, _, *others = betas = group["betas"]
+    changed = [first, value, *others]
+    group["betas"] = changed if isinstance(betas, list) else tuple(changed)

@@ -12,7 +12,7 @@ import torch
 
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.learner.damped_rate import DampedRate
-from hf_diloco.learner.momentum import MomentumScaling
+from hf_diloco.learner.momentum import MomentumScaling, RaisedBeta
 from hf_diloco.learner.script_rate import ScriptRate
 from hf_diloco.learner.step_hooks import around_steps, change_rates, restore_rates, scheduled_rates
 from hf_diloco.learner.weight_decay import scale_weight_decay, unwrap_optimizer
@@ -23,7 +23,8 @@ class StepScaling:
     """Adapts the learning rate, the weight decay and the momentum to :attr:`schedule`.
 
     They are only scaled inside ``optimizer.step``. Schedulers and checkpoints keep the script's values, so a learner
-    that resumes does not apply a factor twice. Damping is also hidden from the script's own step hooks.
+    that resumes does not apply a factor twice. Damping and Adam's raised second beta are also hidden from the
+    script's own step hooks.
 
     Attributes:
         schedule: The latest schedule from the syncer, advanced by the steps since.
@@ -38,6 +39,7 @@ class StepScaling:
         self.script_rate = ScriptRate()
         self.damping = DampedRate(optimizer)
         self._optimizer = optimizer
+        self._raised_beta = RaisedBeta(optimizer)
         self._hooks = ExitStack()
         self._undamped_rate: float | None = None  # of the current step
         self._has_warned = False
@@ -48,11 +50,11 @@ class StepScaling:
         optimizer = self._optimizer
         if not hasattr(optimizer, "param_groups"):
             return
-        damping, momentum = self.damping, MomentumScaling(optimizer)
-        self._during_steps(lambda: damping.lower(self.schedule.damping_factor), damping.restore, is_innermost=True)
+        momentum = MomentumScaling(optimizer)
+        self._during_steps(self._make_hidden_changes, self._undo_hidden_changes, is_innermost=True)
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
         self._during_steps(self._scale_rates, lambda: restore_rates(optimizer), after=self._end_step)
-        self._during_steps(lambda: momentum.scale(self.schedule), momentum.restore)
+        self._during_steps(lambda: momentum.scale(self.schedule.momentum_power), momentum.restore)
 
     def _during_steps(self, change: Callable[[], None], undo: Callable[[], None], **options: Any) -> None:
         self._hooks.callback(around_steps(self._optimizer, before=change, undo=undo, **options))
@@ -60,6 +62,14 @@ class StepScaling:
     def end(self) -> None:
         """Stop scaling. Safe to call more than once."""
         self._hooks.close()
+
+    def _make_hidden_changes(self) -> None:
+        self.damping.lower(self.schedule.damping_factor)
+        self._raised_beta.apply(self.schedule.memory_factor)
+
+    def _undo_hidden_changes(self) -> None:
+        self._raised_beta.restore()
+        self.damping.restore()
 
     def _scale_rates(self) -> None:
         if (factor := self.schedule.undamped_factor * self._limit_factor()) != 1:
