@@ -123,7 +123,7 @@ def test_zero_update_stays_zero():
 
 @pytest.mark.parametrize("arithmetic", [Arithmetic.name, "fused-1"])
 @pytest.mark.parametrize("num_learners", [1, 4])
-@pytest.mark.parametrize(("revision", "boost", "gain"), [(3, 1, 2), (4, 0.8, 2**1.25)])
+@pytest.mark.parametrize(("revision", "boost", "gain"), [(3, 1, 2), (4, 0.5 ** (1 / 3), 2**1.25)])
 def test_merge_takes_its_share_of_the_whitened_step_unless_one_learner_is_left(
     arithmetic, num_learners, revision, boost, gain
 ):
