@@ -61,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rule", default=current_rule(), help="the name of the results; default: %(default)s")
     parser.add_argument("--compare", nargs="+", default=[], metavar="RULE", help="also show these stored rules")
     parser.add_argument("--report", action="store_true", help="do not train")
-    parser.add_argument("--docs", action="store_true", help="only write the published records into docs/quality.md")
+    parser.add_argument("--docs", action="store_true", help="only update the tables of the pages")
     options = parser.parse_args(arguments)
     if options.docs:
         update_manual()

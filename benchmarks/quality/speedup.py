@@ -8,7 +8,7 @@ of such a model. A step of the recipe takes 3 s, including 66 ms for the optimiz
 A fleet pre-trains with steps of 60 s, on machines that fail or differ. Its efficiency at equal quality divides the same
 time of one machine by the time for which the fleet's machines were up, weighted by their speeds.
 
-    python benchmarks/quality/speedup.py --docs     # measures what is missing or stale, and updates the pages
+    python benchmarks/quality/speedup.py --docs     # measures what is missing or stale, and updates the page
     python benchmarks/quality/speedup.py --only "LoRA: 4 home" Fleet --results new.jsonl
     python benchmarks/quality/speedup.py --report   # prints the stored results, and checks nothing
     python benchmarks/quality/speedup.py --search   # compares each best rate with its neighbors, on seed 0
@@ -34,7 +34,6 @@ from runner.tables import markdown, update_page
 from runner.virtual import use_one_thread
 
 PAGE = Path(__file__).parents[2] / "docs" / "benchmarks.md"
-README = PAGE.parents[1] / "README.md"
 RESULTS = Path(__file__).with_name("speedup_results.jsonl")
 SEARCH_SEED, FIRST_SEED = 0, 101
 # Each has the best rate for one machine.
@@ -102,35 +101,21 @@ def _fleet(name: str, target: float, num_seeds: int = 1, **fleet: object) -> Row
 _CRASHES = Failures(mean_up_seconds=3000, away_seconds=300)
 _ZONE = Failures(mean_up_seconds=1500, away_seconds=600, notice_seconds=120, are_shared=True, start_spread_seconds=30)
 _PART_TIME = Failures(mean_up_seconds=3000, away_seconds=3000, notice_seconds=120, num_reliable=2)
-_RELIABLE = _fleet("4 reliable machines", 0.9, num_seeds=3)
-_SPOT = _fleet("4 that each crash every 200 steps", 0.85, num_seeds=3, links="regions", failures=_CRASHES)
-_MANY = _fleet("16 reliable machines", 0.7, num_seeds=3, num_machines=16)
-_HOME_LORA = _recipe("LoRA", 3.2, num_seeds=3, links="home")
-_HOME_SFT = Row("SFT", Job(replace(RECIPES["SFT"], num_steps=3200), links="home"), 2.0, num_seeds=3)
-# The README shows the medians of these rows.
-SITUATIONS = {
-    "Pre-training, 4 machines": _RELIABLE,
-    "Pre-training, 16 machines": _MANY,
-    "Pre-training, 4 spot machines in several regions": _SPOT,
-    "LoRA, 4 homes": _HOME_LORA,
-    "Full fine-tuning, 4 homes": _HOME_SFT,
-}
-_LINK_RATES = {"fast": "10 Gbit/s", "regions": "200 Mbit/s", "home": "20/100 Mbit/s"}
 ROWS = [
     _recipe("SFT", 3.2),
-    _HOME_SFT,
-    _HOME_LORA,
+    Row("SFT", Job(replace(RECIPES["SFT"], num_steps=3200), links="home"), 2.0, num_seeds=3),
+    _recipe("LoRA", 3.2, num_seeds=3, links="home"),
     _recipe("LoRA", None, num_machines=16, accumulation=2),
     _recipe("DPO with LoRA", 1.7, num_seeds=5, num_machines=2),
     _recipe("DPO with LoRA", 3.2, num_seeds=5),
     _low_rate("GRPO", 2.5, accumulation=1),
     _recipe("Muon", None, accumulation=2),
-    _RELIABLE,
+    _fleet("4 reliable machines", 0.9, num_seeds=3),
     _fleet("4 reliable machines", 0.85, links="regions"),
-    _SPOT,
+    _fleet("4 that each crash every 200 steps", 0.85, num_seeds=3, links="regions", failures=_CRASHES),
     _fleet("4 in a zone that is reclaimed every 100 steps", 0.84, failures=_ZONE),
     _fleet("3 with speeds of 1, 1/2 and 1/4", 0.9, num_machines=3, speeds=(1, 0.5, 0.25)),
-    _MANY,
+    _fleet("16 reliable machines", 0.7, num_seeds=3, num_machines=16),
     _fleet("16 with ideal data-parallel training", 0, num_seeds=3, num_machines=16, is_ideal=True),
 ]
 # These rows run only if --only selects them, and the manual does not show them.
@@ -210,22 +195,6 @@ def tables(runs: Runs) -> dict[str, str]:
     }
 
 
-def situations_table(runs: Runs) -> str:
-    """Return the README's table as Markdown, omitting rows without results."""
-    lines = []
-    for name, row in SITUATIONS.items():
-        if records := list(runs.stored(row.job).values()):
-            line = {
-                "Situation": name,
-                "Links": _LINK_RATES[row.job.links],
-                "Hours alone": f"{row.job.seconds_alone / 3600:.1f}",
-                "Speedup": f"{statistics.median(map(row.speedup, records)):.1f}",
-                "Total GB": _gigabytes(records),
-            }
-            lines.append(line)
-    return markdown(lines)
-
-
 def search(runs: Runs) -> None:
     for name, recipe in RECIPES.items():
         rates = [recipe.lr / 2, recipe.lr, recipe.lr * 2]
@@ -237,7 +206,7 @@ def main() -> None:
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--seeds", type=int, nargs="+", help="instead of each row's own")
     parser.add_argument("--compare", action="store_true", help="require that no recipe is worse with the option")
-    parser.add_argument("--docs", action="store_true", help="update the tables of docs/benchmarks.md and the README")
+    parser.add_argument("--docs", action="store_true", help="update the tables of docs/benchmarks.md")
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", nargs="+", help="the rows whose labels begin with these words")
     choice.add_argument("--search", action="store_true")
@@ -266,7 +235,6 @@ def main() -> None:
         print(*tables(runs).values(), sep="\n\n")
     if options.docs:
         update_page(tables(runs), PAGE)
-        update_page({"situations": situations_table(runs)}, README)
     sys.exit(num_misses > 0)
 
 

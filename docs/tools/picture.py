@@ -18,7 +18,7 @@ from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
 from runner.cells import CELLS  # noqa: E402
-from runner.published import ALONE, LARGER_FLEETS, RATE_CURVES, fresh_records, record_of  # noqa: E402
+from runner.published import ALONE, LONG_FLEETS, RATE_CURVES, fresh_records, record_of  # noqa: E402
 from runner.records import Measures  # noqa: E402
 
 TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms, no kills"}
@@ -27,7 +27,7 @@ TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
 CURVE_COLORS = ("#768390", "#14b8a6", "#f59e0b")  # for one machine, and then the fleets
 MAX_PERCENT = 105
-SHOWN_LOSSES = (2.7, 4.25)  # The first losses are left out, so that the final ones can be told apart.
+SHOWN_LOSSES = (3.1, 4.0)  # The first losses are left out, so that the final ones can be told apart.
 
 
 def retained_work(result: Result) -> list[list[float]]:
@@ -83,10 +83,10 @@ def draw_equal_loss(axis: plt.Axes, fleet: Measures, alone: Measures, color: str
 
 
 def draw_curves() -> plt.Figure:
-    """Return a figure with the held-out loss of the larger model's runs. A dot marks the saved model."""
+    """Return a figure with the held-out loss of the long runs. A dot marks the saved model."""
     figure, axis = plt.subplots(figsize=(7.5, 4), layout="constrained")
-    alone = record_of("larger-home").baseline
-    runs = {ALONE: alone} | {name: record_of(cell).measures for cell, name in LARGER_FLEETS.items()}
+    alone = record_of("pythia-home").baseline
+    runs = {ALONE: alone} | {name: record_of(cell).measures for cell, name in LONG_FLEETS.items()}
     for (name, run), color in zip(runs.items(), CURVE_COLORS, strict=True):
         seconds, losses = zip(*run.curve, (run.seconds, run.loss), strict=True)
         hours = [one / 3600 for one in seconds]
@@ -127,7 +127,7 @@ def main() -> None:
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race"})
     figures = {
         "race.svg": draw_race(race(parse_options([]), stored_run)),
-        "larger-model.svg": draw_curves(),
+        "long-run.svg": draw_curves(),
         "rates.svg": draw_rates(),
     }
     for name, figure in figures.items():

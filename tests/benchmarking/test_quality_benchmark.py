@@ -50,34 +50,30 @@ def read(page):
 
 
 def test_docs_match_the_recorded_results(load):
-    shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", read("docs/quality.md")))
-    assert shown == {name: f"{table}\n" for name, table in load("runner.published").tables().items()}
+    for page, tables in load("runner.published").tables().items():
+        shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", page.read_text("utf-8")))
+        assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
-def test_readme_and_its_picture_show_the_three_runs_of_the_larger_model(load):
+def test_readme_and_its_picture_show_the_three_long_runs(load):
     published = load("runner.published")
-    for cell, label in published.LARGER_FLEETS.items():
+    for cell, label in published.LONG_FLEETS.items():
         record = published.record_of(cell)
         fleet, alone, change = record.measures, record.baseline, 100 * record.change
-        assert f"{published.ALONE}: {alone.loss:.3f}" in read("docs/larger-model.svg")
-        assert f"{label}: {fleet.loss:.3f}" in read("docs/larger-model.svg")
+        assert f"{published.ALONE}: {alone.loss:.3f}" in read("docs/long-run.svg")
+        assert f"{label}: {fleet.loss:.3f}" in read("docs/long-run.svg")
         assert f"{abs(change):.1f} % {'higher' if change > 0 else 'lower'}" in read("README.md")
         speedup = alone.seconds_until(fleet.loss) / fleet.seconds
-        assert f"a speedup of {'at most ' if change > 0 else ''}{speedup:.1f}." in read("README.md")
-        assert f"{speedup:.1f} times as fast" in read("docs/larger-model.svg")
-    home = published.record_of("larger-home")
-    assert f"{100 * math.expm1(home.measures.loss - home.baseline.loss):.0f} % in perplexity" in read("README.md")
+        assert f"{'at most ' if change > 0 else ''}{speedup:.1f} times as fast" in read("README.md")
+        assert f"{speedup:.1f} times as fast" in read("docs/long-run.svg")
 
 
-def test_readme_and_manual_show_the_extremes_of_the_grid(load):
+def test_readme_shows_the_worst_cells_of_the_grid(load):
     published, cells = load("runner.published"), load("runner.cells")
-    measured = [cell for cell in cells.RULE if published.fresh_records(cell)]
-    pretraining = [cell for cell in measured if cells.RULE[cell].target in (cells.CLOSE, cells.HOME, cells.MANY)]
-    assert max(pretraining, key=published.mean_change) in published.PRETRAINING
-    changes = {cell: 100 * published.mean_change(cell) for cell in pretraining}
-    many = max(changes.pop(cell) for cell in pretraining if cells.RULE[cell].target == cells.MANY)
-    assert f"between {-min(changes.values()):.1f} % lower and {max(changes.values()):.1f} % higher" in read("README.md")
-    assert f"sixteen end {many:.1f} % higher" in read("README.md")
+    measured = [cell for cell in cells.CELLS if published.fresh_records(cell)]
+    for targets in (cells.CLOSE, cells.HOME), (cells.MANY,):
+        of_size = [cell for cell in measured if cells.CELLS[cell].target in targets]
+        assert max(of_size, key=published.mean_change) in published.HEADLINES
 
 
 def test_manual_shows_the_stored_result_of_the_whole_job():

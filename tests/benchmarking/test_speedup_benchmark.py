@@ -24,22 +24,6 @@ def test_manual_shows_the_stored_results(load):
         assert shown.get(name, "").strip() == table
 
 
-def test_readme_compares_all_situations_on_the_same_seeds(load):
-    speedup = load("speedup")
-    runs = speedup.Runs(speedup.RESULTS)
-    assert speedup.situations_table(runs) in speedup.README.read_text("utf-8")
-    assert {tuple(sorted(runs.stored(row.job))) for row in speedup.SITUATIONS.values()} == {(101, 102, 103)}
-
-
-def test_readme_says_what_sixteen_machines_cost_in_loss(load):
-    speedup = load("speedup")
-    runs = speedup.Runs(speedup.RESULTS)
-    job = speedup.SITUATIONS["Pre-training, 16 machines"].job
-    alone = runs.stored(job.recipe)
-    changes = [100 * (record.outcome.loss / alone[seed].outcome.loss - 1) for seed, record in runs.stored(job).items()]
-    assert f"{min(changes):.1f} to {max(changes):.1f} % higher in loss" in speedup.README.read_text("utf-8")
-
-
 def row_of_plan(job, outcome):
     # Machines beyond the accumulation enlarge the batch, which leaves fewer steps.
     num_steps = job.recipe.num_steps * min(job.accumulation / job.num_machines, 1)
@@ -56,10 +40,11 @@ def test_plan_shows_the_range_of_the_stored_results(load):
             of_tiny[row_of_plan(row.job, record.outcome)].append(round(efficiency, 2))
 
     of_larger = {row: [] for row in MEASURED_EFFICIENCIES}
-    for cell in published.LARGER_FLEETS:
-        record = published.record_of(cell)
+    for record in map(published.record_of, [*published.LONG_FLEETS, "larger-home"]):
         efficiency = record.baseline.seconds_until(record.measures.loss) / record.measures.machine_seconds
-        of_larger[row_of_plan(load("runner.cells").CELLS[cell].run, record.measures)].append(round(efficiency, 2))
+        of_larger[row_of_plan(load("runner.cells").CELLS[record.cell].run, record.measures)].append(
+            round(efficiency, 2)
+        )
 
     measured = tuple(
         row._replace(lowest=min(of_tiny[row] + of_larger[row]), highest=max(of_larger[row] or of_tiny[row]))

@@ -5,26 +5,43 @@ from __future__ import annotations
 import statistics
 from pathlib import Path
 
+from workloads.tasks import TASKS
+
 from runner.cells import CELLS
+from runner.recipe_runs import Job
 from runner.records import RESULTS, Measures, Record, Results
-from runner.report import newest
+from runner.report import newest, report
 from runner.tables import markdown, update_page
 
 PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
-RULE, FRESH_SEEDS = "0.13.0/4", (201, 202, 203)
-# The undamped merges of the larger model had blocks of 32 rows, instead of the share of a real size.
-LARGER_RULE, LARGER_SEED = "0.12.0/3-32-rows", 101
+README = PAGE.parents[1] / "README.md"
+GUIDE = Path(__file__).parents[1] / "README.md"
+RULE, PREVIOUS_RULE = "0.13.0/4", "0.12.0/3"
+FRESH_SEEDS = (201, 202, 203)
+LARGER_SEED = 101  # The group "larger" has only this one, on which release 0.12.0 was tuned.
 ALONE = "One machine"
-LARGER_FLEETS = {"larger-spot": "Four spot machines, 200 Mbit/s", "larger-home": "Four homes, 20/100 Mbit/s"}
-PRETRAINING = {
+LONG_FLEETS = {"pythia-spot": "Four spot machines, 200 Mbit/s", "pythia-home": "Four homes, 20/100 Mbit/s"}
+HEADLINES = {
+    "best-16": "The best rate, 16 machines",
+    "best-home": "The best rate, at home",
     "best": "The best rate",
     "eighth": "An eighth of the best rate",
-    "best-home": "The best rate, at home",
+    "long": "A real recipe's low rate",
+}
+PRETRAINING = HEADLINES | {
+    "third-16": "16 machines",
     "eighth-home": "An eighth of the best rate, at home",
     "spot": "Spot machines with crashes",
-    "third-short-steps": "A syncer that is too slow",
+    "third-short-steps": "A slow syncer",
     "third-muon": "Muon",
-    "third-16": "16 machines, too many for the syncer to damp",
+}
+SHORT = {"short-without-accumulation": "No accumulation", "short-with-accumulation": "An accumulation of 3"}
+ALGORITHMS = {
+    "diloco": "Standard DiLoCo",
+    "diloco-momentum-0.6": "Standard DiLoCo, momentum 0.6",
+    "paper": "`--preset paper`",
+    "paper-momentum-0.6": "`--preset paper`, momentum 0.6",
+    "defaults": "Our defaults",
 }
 POST_TRAINING = {
     "sft-best": "SFT, best rate",
@@ -40,9 +57,9 @@ RATE_CURVES = {
 }
 
 
-def record_of(cell: str, rule: str = LARGER_RULE) -> Record:
-    """Return the one run of a cell of the group "larger"."""
-    (record,) = newest(Results(RESULTS), cell, rule, [LARGER_SEED])
+def record_of(cell: str) -> Record:
+    """Return the run of a long cell, which has only one seed."""
+    (record,) = newest(Results(RESULTS), cell, RULE, [*FRESH_SEEDS, LARGER_SEED])
     return record
 
 
@@ -55,27 +72,36 @@ def mean_change(cell: str) -> float:
     return statistics.fmean(record.change for record in fresh_records(cell))
 
 
-def tables() -> dict[str, str]:
-    """Return the tables of docs/quality.md that have stored records, as Markdown."""
-    return {
-        "pretraining": markdown(list(map(_pretraining_row, sorted(PRETRAINING, key=mean_change, reverse=True)))),
+def tables() -> dict[Path, dict[str, str]]:
+    """Return the tables of each page, as Markdown."""
+    of_manual = {
+        "long_run": _fleet_table(LONG_FLEETS),
+        "pretraining": _change_table(PRETRAINING),
         "post_training": markdown(list(map(_post_training_row, POST_TRAINING))),
-        "larger_model": _table({label: record_of(cell) for cell, label in LARGER_FLEETS.items()}),
-        "second_model": _table({"Four homes": record_of("second-home", RULE)}),
+        "short": _change_table(SHORT),
+        "algorithms": _change_table(ALGORITHMS),
     }
+    all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, LARGER_SEED])
+    return {PAGE: of_manual, README: {"headlines": _change_table(HEADLINES)}, GUIDE: {"cells": all_cells}}
 
 
 def update_manual() -> None:
-    update_page(tables(), PAGE)
+    for page, rendered in tables().items():
+        update_page(rendered, page)
 
 
-def _pretraining_row(cell: str) -> dict[str, str]:
-    return {
-        "Job": PRETRAINING[cell],
-        "Steps": f"{CELLS[cell].run.recipe.num_steps:,}",
-        "Change": f"{100 * mean_change(cell):+.1f} %",
-        "Seeds": str(len(fresh_records(cell))),
-    }
+def _change_table(labels: dict[str, str]) -> str:
+    """List the change in the loss of some cells, with the worst one first."""
+    rows = [
+        {"Job": labels[cell], "Steps": f"{_num_steps(cell):,}", "Loss": f"{100 * mean_change(cell):+.1f} %"}
+        for cell in sorted(labels, key=mean_change, reverse=True)
+    ]
+    return markdown(rows)
+
+
+def _num_steps(cell: str) -> int:
+    run = CELLS[cell].run
+    return run.recipe.num_steps if isinstance(run, Job) else TASKS[run.setup.task].num_steps
 
 
 def _post_training_row(cell: str) -> dict[str, str]:
@@ -89,8 +115,9 @@ def _post_training_row(cell: str) -> dict[str, str]:
     }
 
 
-def _table(fleets: dict[str, Record]) -> str:
+def _fleet_table(labels: dict[str, str]) -> str:
     """Compare fleets that have the same recipe with one machine."""
+    fleets = {label: record_of(cell) for cell, label in labels.items()}
     rows = [
         _cells(label, record.measures)
         | {

@@ -27,10 +27,10 @@ class Efficiencies(NamedTuple):
     max_learners: int
     min_merges: int  # of each fragment
     lowest: float  # of all these runs
-    highest: float  # of the largest model among them, which is the most like a user's
+    highest: float  # of the grid's runs among them, which are the most like a user's
 
 
-# A job belongs to the first row that admits it. The runs are those of speedup.py and of the grid's larger model in
+# A job belongs to the first row that admits it. The runs are those of speedup.py and of the grid's long cells in
 # benchmarks/quality, with which tests/benchmarking/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.88),
