@@ -98,7 +98,7 @@ class StaleCopies:
                 excesses[name] = _squared_distance(old, _sample(after)) - _squared_distance(old, first)
             if before.dim() > 1 and (before == after).flatten(1).all(dim=1).any():
                 partly_changed.add(name)
-        of_ranks = self._member.data.gather((excesses, partly_changed))
+        of_ranks: list[tuple[dict[str, float], set[str]]] = self._member.data.gather((excesses, partly_changed))
         spared = {name for _, names in of_ranks for name in names}
         return sum(excess for of_rank, _ in of_ranks for name, excess in of_rank.items() if name not in spared) > 0
 
