@@ -71,15 +71,15 @@ def draw_race(results: list[Result]) -> plt.Figure:
     return figure
 
 
-def draw_equal_loss(axis: plt.Axes, fleet: Measures, alone: Measures, color: str) -> None:
+def draw_equal_loss(axis: plt.Axes, fleet: Measures, alone: Measures, color: str, offset: int) -> None:
     """Connect the end of a fleet's run with the point at which one machine has the same loss, or else ends."""
     loss = fleet.loss
     hours, hours_alone = fleet.seconds / 3600, alone.seconds_until(loss) / 3600
     style = ":o" if loss >= alone.loss else ":"
     axis.plot([hours, hours_alone], [loss, loss], style, markevery=[-1], markersize=5, fillstyle="none", color=color)
     text = f"{'same' if loss >= alone.loss else 'lower'} loss, {hours_alone / hours:.1f} times as fast"
-    middle = (hours + hours_alone) / 2, loss
-    axis.annotate(text, middle, xytext=(0, -11), textcoords="offset points", ha="center", color=color, fontsize=9)
+    middle = (2 * hours + hours_alone) / 3, loss
+    axis.annotate(text, middle, xytext=(0, offset), textcoords="offset points", ha="center", color=color, fontsize=9)
 
 
 def draw_curves() -> plt.Figure:
@@ -87,6 +87,7 @@ def draw_curves() -> plt.Figure:
     figure, axis = plt.subplots(figsize=(7.5, 4), layout="constrained")
     alone = record_of("pythia-home").baseline
     runs = {ALONE: alone} | {name: record_of(cell).measures for cell, name in LONG_FLEETS.items()}
+    lowest_loss = min(run.loss for run in runs.values())
     for (name, run), color in zip(runs.items(), CURVE_COLORS, strict=True):
         seconds, losses = zip(*run.curve, (run.seconds, run.loss), strict=True)
         hours = [one / 3600 for one in seconds]
@@ -95,7 +96,7 @@ def draw_curves() -> plt.Figure:
             label += f" ({run.num_failures} crashes)"
         axis.plot(hours, losses, "-o", markevery=[-1], markersize=5, color=color, label=label)
         if run is not alone:
-            draw_equal_loss(axis, run, alone, color)
+            draw_equal_loss(axis, run, alone, color, offset=-11 if run.loss == lowest_loss else 4)
     axis.set(xlim=(0, None), ylim=SHOWN_LOSSES, xlabel="Simulated hours", ylabel="Held-out loss (lower is better)")
     axis.spines[["top", "right"]].set_visible(False)
     axis.legend(title="Final loss after the same tokens", alignment="left", frameon=False)

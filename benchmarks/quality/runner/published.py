@@ -21,14 +21,15 @@ FRESH_SEEDS = (201, 202, 203)
 LARGER_SEED = 101  # The group "larger" has only this one, on which release 0.12.0 was tuned.
 ALONE = "One machine"
 LONG_FLEETS = {"pythia-spot": "Four spot machines, 200 Mbit/s", "pythia-home": "Four homes, 20/100 Mbit/s"}
-HEADLINES = {
+_COMMON = {
     "best-16": "The best rate, 16 machines",
     "best-home": "The best rate, at home",
     "best": "The best rate",
     "eighth": "An eighth of the best rate",
     "long": "A real recipe's low rate",
 }
-PRETRAINING = HEADLINES | {
+HEADLINES = _COMMON | {"short-without-accumulation": "No gradient accumulation, 3 machines"}
+PRETRAINING = _COMMON | {
     "third-16": "16 machines",
     "eighth-home": "An eighth of the best rate, at home",
     "spot": "Spot machines with crashes",
