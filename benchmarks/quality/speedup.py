@@ -33,7 +33,7 @@ from runner.speedup_records import Record, Runs
 from runner.tables import markdown, update_page
 from runner.virtual import use_one_thread
 
-PAGE = Path(__file__).parents[2] / "docs" / "benchmarks.md"
+PAGE = Path(__file__).with_name("README.md")
 RESULTS = Path(__file__).with_name("speedup_results.jsonl")
 SEARCH_SEED, FIRST_SEED = 0, 101
 # Each has the best rate for one machine.
@@ -206,7 +206,7 @@ def main() -> None:
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--seeds", type=int, nargs="+", help="instead of each row's own")
     parser.add_argument("--compare", action="store_true", help="require that no recipe is worse with the option")
-    parser.add_argument("--docs", action="store_true", help="update the tables of docs/benchmarks.md")
+    parser.add_argument("--docs", action="store_true", help="update the tables of this folder's README.md")
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", nargs="+", help="the rows whose labels begin with these words")
     choice.add_argument("--search", action="store_true")

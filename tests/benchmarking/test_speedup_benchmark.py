@@ -17,7 +17,7 @@ def load(monkeypatch):
     return importlib.import_module
 
 
-def test_manual_shows_the_stored_results(load):
+def test_guide_shows_the_stored_results(load):
     speedup = load("speedup")
     shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", speedup.PAGE.read_text("utf-8")))
     for name, table in speedup.tables(speedup.Runs(speedup.RESULTS)).items():
