@@ -118,7 +118,7 @@ ROWS = [
     _fleet("16 reliable machines", 0.7, num_seeds=3, num_machines=16),
     _fleet("16 with ideal data-parallel training", 0, num_seeds=3, num_machines=16, is_ideal=True),
 ]
-# These rows run only if --only selects them, and the manual does not show them.
+# These rows run only if --only selects them, and --docs leaves them out.
 FURTHER_ROWS = [
     _fleet("4 that each crash every 200 steps", 0.92, failures=_CRASHES),
     _fleet("4 in a zone, resuming the optimizer", 0.79, failures=replace(_ZONE, keeps_optimizer=True)),
