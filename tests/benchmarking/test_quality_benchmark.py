@@ -50,7 +50,9 @@ def read(page):
 
 
 def test_docs_match_the_recorded_results(load):
-    for page, tables in load("runner.published").tables().items():
+    pages, speedup = load("runner.published").tables(), load("speedup")
+    pages[speedup.PAGE] |= speedup.tables(speedup.Runs(speedup.RESULTS))
+    for page, tables in pages.items():
         shown = dict(re.findall(r"<!-- table: (\w+) -->\n((?:\|.*\n)*)", page.read_text("utf-8")))
         assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
