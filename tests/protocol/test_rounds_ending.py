@@ -5,6 +5,7 @@ from rounds_by_hand import FIRST, Syncer, asked, finish_round, unanswered
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
+from hf_diloco.protocol.length import DataRead, Epochs, WorkDone
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.ending import SaveFinal
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
@@ -64,6 +65,16 @@ def test_straggler_is_stopped_after_finish_timeout():
     assert syncer.rounds.phase == "training"  # it has to reach its next step boundary first
     assert not syncer.step(1, 10).got(ms.Stop)
     assert syncer.step(1, 10, finished=True).rounds.phase == "draining"
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_finish_timeout_of_a_run_by_epochs_begins_only_when_all_examples_are_merged(is_merged):
+    syncer = Syncer(2, num_epochs=1, finish_wait_seconds=20)
+    data = DataRead({0: "a", 1: "a"}, share=1.0, shares_left={"a": 0.0}, is_complete=is_merged)
+    syncer.rounds.record_work(Epochs(1), WorkDone(data=data), last_step=20)
+    syncer.step(0, 20, finished=True)
+    syncer.now = 19.0
+    assert syncer.step(1, 9).tick(20.0).recipients(ms.Stop) == ([1] if is_merged else [])
 
 
 def test_finished_learner_is_never_idle():

@@ -117,10 +117,13 @@ class Ending:
         finished = [member for member in self._members.present if member.activity in FINISHED and member.can_help]
         are_last = all(member.activity in FINISHED or not member.can_help for member in self._members.present)
         needed = 1 - LENGTH_TOLERANCE if are_last else 1
+        # Examples that were read are lost if their learner fails before a merge, and the others must then repeat them.
+        is_by_epochs = self._workload.length.unit is Unit.EPOCHS
+        awaits_data = is_by_epochs and not are_last and not self._workload.recorded.data.is_complete
         for member in finished:
             # The end would stop the learners that stand by to repeat an absent learner's work if it does not return.
             share = self._workload.completion(member, counts_absent=are_last)
-            if share >= needed:
+            if share >= needed and not awaits_data:
                 self.finish_at = now + self.finish_wait_seconds
             elif member.activity is Activity.FINISHED:
                 member.transition(Event.FALLS_SHORT)
