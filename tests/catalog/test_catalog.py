@@ -165,6 +165,26 @@ def test_overlapping_evaluations_hold_a_bounded_number_of_checkpoints(run):
     assert run.catalog.due == (weights,)
 
 
+@pytest.mark.parametrize(("step", "offered", "lost"), [(2, [(1.0, 2)], []), (3, [], [1.0])])
+def test_score_of_an_abandoned_evaluation_gets_no_later_checkpoint(run, step, offered, lost):
+    run.catalog.begin_evaluation(0, weights := run.reach(2))
+    run.catalog.end_evaluation(0)
+    run.reach(step)
+    run.report(score_of(1.0, weights, checkpoint=""))
+    run.write()
+    assert (run.offered, run.lost) == (offered, lost)
+
+
+def test_announced_evaluation_gets_a_checkpoint_although_a_merge_came_first(run):
+    weights = run.reach(2)
+    run.reach(3)
+    run.catalog.begin_evaluation(0, weights)
+    run.report(score_of(1.0, weights, checkpoint=""))
+    run.catalog.end_evaluation(0)
+    run.write()
+    assert (run.offered, run.lost) == ([(1.0, 3)], [])
+
+
 def test_weights_get_out_of_reach_while_a_shard_is_missing(run):
     run.report(score_of(1.0, weights := run.reach(2), checkpoint=""))
     for step, due in [(4, (weights,)), (30, ())]:

@@ -9,8 +9,9 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
 3. A checkpoint is *due* when the global model reaches wanted weights. If the disk has no room for it, merges pause.
 4. Each contest *offers* its best score that has a checkpoint. A model is therefore *released* only when a better one is
    on disk, or when a rollback undoes it. A branch begins without scores.
-5. A better score is *lost* if the run has moved on without its checkpoint, as after a crash, a rollback or a restore.
-   It is reported, and neither replaces nor keeps out any model.
+5. A better score is *lost* if the run has moved on without its checkpoint, as after a crash, a rollback or a restore, or
+   if its evaluation was given up because the learner lost its connection. It is reported, and neither replaces nor keeps
+   out any model.
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ class Catalog:
         self.lost: list[ScriptScore] = []
         self._ancestry = ancestry
         self._evaluating: dict[int, WeightsId] = {}  # by learner
+        self._waiting: set[WeightsId] = set()  # These are wanted, and can still get a checkpoint.
         self._reached: set[WeightsId] = set()  # These wait for their checkpoint, however long the disk takes.
         self._step = math.inf  # of the global model, as a mean over its fragments; infinite unless the run trains
         self._reach_steps = 0.0
@@ -151,8 +153,8 @@ class Catalog:
         found = {one: checkpoint_of(one, self._reliable) for one in self.wanted}
         if self._is_writing:  # The writer may delete the others at any moment.
             self._reliable = [one for one in self._reliable if one in found.values()]
-        waiting = [one for one in self.wanted if found[one] is None and self._is_waiting(one)]
-        self._reached = {one for one in waiting if one.step <= self._step}
+        self._waiting = {one for one in self.wanted if found[one] is None and self._is_waiting(one)}
+        self._reached = {one for one in self._waiting if one.step <= self._step}
 
     def _decide(self, ranking: list[ScriptScore]) -> list[ScriptScore]:
         """Add the offer and the lost score of a contest, and return the entries whose weights are wanted."""
@@ -189,7 +191,9 @@ class Catalog:
         """Return whether weights can still get a checkpoint. Those from before a rollback or a restore cannot."""
         if weights is None or self._is_closed or weights.incarnation < self._ancestry.first_incarnation:
             return False
-        return weights in self._reached or self._step <= weights.step + self._reach_steps
+        # If the run has passed global weights that nobody was known to evaluate, any later checkpoint is unrelated.
+        is_unexpected = weights.digest and weights not in (*self._waiting, *self._evaluating.values())
+        return weights in self._reached or self._step <= weights.step + (0 if is_unexpected else self._reach_steps)
 
     def _is_undone(self, checkpoint: StoredWeights) -> bool:
         """Return whether a rollback is about to archive a checkpoint."""
