@@ -24,3 +24,13 @@ def test_steps_overwritten_after_training_are_reported_before_the_acknowledgemen
     assert (report.tokens, report.tokens_overwritten) == (30, 30)
     assert acknowledgement is applied
     assert state.record_executed(0, 0, []) == []
+
+
+@pytest.mark.parametrize(("num_fragments_lost", "num_reported"), [(0, 0), (1, 1), (24, 7)])
+def test_loss_of_less_than_one_token_is_reported(num_fragments_lost, num_reported):
+    state = LearnerState(0, make_hello("a"), Clock())
+    state.fragments = [LocalFragment(index) for index in range(24)]
+    state.record_executed(1, 7, [])
+    lost = [AppliedVersion(index, ms.Version(2, 0), "", discards_progress=True) for index in range(num_fragments_lost)]
+    state.record_executed(0, 0, [(Operation(OperationKind.WRITE, settled=lost), None)])
+    assert state.report().tokens_overwritten == num_reported

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -130,7 +131,8 @@ class Counters:
             learning_rate=self.rate.learning_rate,
             rate_offer=self.rate.offer,
             finished=finished,
-            tokens_overwritten=round(self.tokens_overwritten),
+            # The syncer learns of a loss from this count, and a small step in one fragment is less than one token.
+            tokens_overwritten=math.ceil(round(self.tokens_overwritten, 6)),
             examples_overwritten=round(self.examples_overwritten),
             discard_reason=self.discard_reason,
             paused_seconds=round(self.paused_seconds, 3),
