@@ -474,3 +474,13 @@ def test_learner_that_becomes_too_late_at_the_very_end_is_told_to_discard_its_wo
     syncer.step(0, 2, finished=True)
     assert syncer.rounds.open_rounds.opened[0].final
     assert syncer.recipients(ms.UpdateRefused) == [1]
+
+
+def test_work_is_discarded_only_after_the_merge_of_an_update_that_a_round_holds():
+    syncer, round_id = at_first_round()
+    syncer.answer(1, round_id).step(1, 6).step(1, 6, finished=True)
+    syncer.rounds.members[1].begin_delivery(syncer.now)
+    syncer.rounds.members[1].standing = Standing.TOO_LATE
+    assert syncer.tick(0.1).recipients(ms.UpdateRefused) == []
+    assert syncer.answer(0, round_id).recipients(ms.UpdateRefused) == []
+    assert syncer.merge_all().recipients(ms.UpdateRefused) == [1]

@@ -253,7 +253,8 @@ class OpenRounds:
             for member in self._on_slow_links:
                 actions += self._ask_ahead(member, outer_step, now)
         for member in self._on_slow_links:
-            if phase in MERGING and not member.can_help:
+            # An update that a round holds will still be merged, so its steps must not be counted as discarded.
+            if phase in MERGING and not member.can_help and not self.involve(member.learner_id):
                 actions += self._requests.discard_work(member)
         return actions
 
