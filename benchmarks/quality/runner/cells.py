@@ -6,8 +6,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from workloads.data import NUM_CLASSES
-from workloads.tasks import WIDTH_SCALE
+from workloads.tasks import TASKS, WIDTH_SCALE
 
+from hf_diloco.algorithm.batch_scaling import raised_beta
 from runner.combined_runs import Outage, Setup
 from runner.failures import Failures
 from runner.recipe_runs import Job, Recipe
@@ -39,21 +40,23 @@ class Combined:
 
 @dataclass(frozen=True)
 class Cell:
-    """A fleet's run, and how it is judged."""
+    """A fleet's run, or a control on one machine, and how it is judged."""
 
-    run: Job | Combined
+    run: Job | Combined | Recipe
     target: Target | None = None
-    other_baseline: Combined | None = None
+    other_baseline: Combined | Recipe | None = None
     has_curve: bool = False  # The loss of a job is also measured while it runs.
 
     @property
     def baseline(self) -> Recipe | Combined:
         """One machine with the same recipe, or data-parallel training."""
+        if self.other_baseline:
+            return self.other_baseline
         if isinstance(self.run, Job):
             return self.run.recipe
         setup = self.run.setup
         parallel = Setup(setup.task, setup.num_learners, data_parallel=True, num_late=setup.num_late)
-        return self.other_baseline or Combined(parallel, self.run.lr)
+        return Combined(parallel, self.run.lr)
 
 
 CLOSE = Target("change", 0.005)
@@ -75,6 +78,7 @@ _LARGER = Recipe("bpe", 0.002, num_steps=1650, batch_size=24, family="Larger Lla
 _SECOND = Recipe("code", 0.008, num_steps=1200, batch_size=16, family="Larger GPT-NeoX")
 # This trains 1.52 M parameters once on 30.7 M tokens.
 _PYTHIA = Recipe("pythia", 0.001, num_steps=7500, batch_size=128)
+_PYTHIA_WITH_FLEET_BETA = replace(_PYTHIA, beta2=round(raised_beta(TASKS["pythia"].beta2, 4), 4))
 # The number of steps limits the loss of this recipe.
 _SHORT = Recipe("adamw", 0.015, num_steps=240, batch_size=12, family="Tiny OPT", warmup_share=0, reads_chains=True)
 
@@ -120,9 +124,9 @@ def _family(name: str, lr: float) -> Cell:
     return Cell(_job(Recipe("adamw", lr, num_steps=500, batch_size=16, family=name)))
 
 
-def _full_size(recipe: Recipe, target: Target, **fleet: Any) -> Cell:
+def _full_size(recipe: Recipe, target: Target, accumulation: int = 8, **fleet: Any) -> Cell:
     """Return a cell with the default fragments, whose run takes long enough to deserve a curve."""
-    return Cell(_job(recipe, accumulation=8, num_fragments="auto", **fleet), target, has_curve=True)
+    return Cell(_job(recipe, accumulation=accumulation, num_fragments="auto", **fleet), target, has_curve=True)
 
 
 _SHORT_STEPS = _job(_at(1 / 3), step_seconds=3, num_fragments=12)
@@ -164,8 +168,10 @@ RULE = {
 GROUPS = {
     "rule": RULE,
     "pythia": {
+        "pythia-control": Cell(_PYTHIA_WITH_FLEET_BETA, other_baseline=_PYTHIA, has_curve=True),
         "pythia-spot": _full_size(_PYTHIA, CLOSE, **_SPOT),
         "pythia-home": _full_size(_PYTHIA, HOME, links="home"),
+        "pythia-16": _full_size(_PYTHIA, MANY, accumulation=16, num_machines=16),
     },
     "larger": {
         "larger-spot": _full_size(_LARGER, CLOSE, **_SPOT),

@@ -33,12 +33,13 @@ def current_rule() -> str:
 def measure(cell: str, seed: int, results: Results, rule: str | None = None) -> Record:
     """Train the fleet of a cell, and return its record under the name ``rule``, without storing it.
 
-    The baseline is taken from ``results``. If it is missing, it is trained and stored.
+    The baseline is taken from ``results``, to which another process may add it meanwhile. If it is still missing
+    afterwards, it is trained and stored.
     """
-    baseline = measure_baseline(cell, seed, results)
     run = CELLS[cell].run
     with real_share_of_rows(run):
         measures = _train(run, seed, has_curve=CELLS[cell].has_curve)
+    baseline = measure_baseline(cell, seed, results)
     return Record(cell, seed, rule or current_rule(), name_of(run), measures, baseline)
 
 
@@ -54,13 +55,13 @@ def measure_baseline(cell: str, seed: int, results: Results) -> Measures:
 
 
 @contextmanager
-def real_share_of_rows(run: Job | Combined) -> Iterator[None]:
+def real_share_of_rows(run: Job | Combined | Recipe) -> Iterator[None]:
     """Shrink the blocks of undamped merges to the share of a matrix that they have with 1 B parameters.
 
     A virtual run does this by itself only for damped merges. A model that stands for fewer parameters keeps its blocks.
     """
     num_rows = orthogonalize.BLOCK_ROWS
-    if isinstance(run, Job) or run.setup.num_parameters == _REAL_SIZE:
+    if isinstance(run, Job) or (isinstance(run, Combined) and run.setup.num_parameters == _REAL_SIZE):
         width = typical_width(_learner_of(run).shapes.values())
         orthogonalize.BLOCK_ROWS = max(num_rows * width // _REAL_WIDTH, 1)
     try:

@@ -49,6 +49,7 @@ class Recipe:
     family: str | None = None  # A model of workloads/families.py replaces the task's. Only that can read chains.
     warmup_share: float | None = None  # It replaces the task's.
     reads_chains: bool = False
+    beta2: float | None = None  # It replaces the task's.
 
     @property
     def seconds(self) -> float:
@@ -126,6 +127,8 @@ def make_learner(recipe: Recipe, seed: int) -> Learner:
     task = replace(TASKS[recipe.task], num_steps=recipe.num_steps, num_held_out=1024)
     if recipe.warmup_share is not None:
         task = replace(task, warmup_share=recipe.warmup_share)
+    if recipe.beta2 is not None:
+        task = replace(task, beta2=recipe.beta2)
     if recipe.reads_chains:
         training, evaluation = chains(task.vocab_size)
     elif recipe.family in LONG_CONTEXT_FAMILIES:

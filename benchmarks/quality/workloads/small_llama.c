@@ -18,10 +18,12 @@ typedef float Row[TOKENS];
 #ifdef __AVX512F__
 #define NUM_LANES 16
 #define TILE_ROWS 8
+#define prefetch __builtin_prefetch
 #define WIDE_VECTORS __attribute__((target("prefer-vector-width=512")))
 #else
 #define NUM_LANES 8
 #define TILE_ROWS 4
+#define prefetch(...)  // With the smaller tile, it costs more than it saves.
 #define WIDE_VECTORS
 #endif
 typedef float Lanes __attribute__((vector_size(NUM_LANES * sizeof(float)), aligned(4), may_alias));
@@ -75,12 +77,12 @@ static inline void multiply(float *out, const float *left, int row_stride, int i
     for (int row = 0; row < num_rows; row += TILE_ROWS) {
         for (int column = 0; column < num_columns; column += 2 * NUM_LANES) {
             Lanes sums[TILE_ROWS][2] = {0};
-            EACH(i, TILE_ROWS) EACH(j, 2) __builtin_prefetch((Lanes *)(out + (row + i) * num_columns + column) + j, 1);
+            EACH(i, TILE_ROWS) EACH(j, 2) prefetch((Lanes *)(out + (row + i) * num_columns + column) + j, 1);
 #pragma GCC unroll 4
             EACH(inner, num_inner) {
                 const Lanes *line = (const Lanes *)(right + inner * num_columns + column);
-                __builtin_prefetch(inner_stride == 1 ? left + (row + TILE_ROWS) * row_stride + inner * TILE_ROWS
-                                                     : left + row + NUM_LANES + inner * inner_stride);
+                prefetch(inner_stride == 1 ? left + (row + TILE_ROWS) * row_stride + inner * TILE_ROWS
+                                           : left + row + NUM_LANES + inner * inner_stride);
                 EACH(i, TILE_ROWS) EACH(j, 2) sums[i][j] += left[(row + i) * row_stride + inner * inner_stride] * line[j];
             }
             EACH(i, TILE_ROWS) EACH(j, 2) ((Lanes *)(out + (row + i) * num_columns + column))[j] += sums[i][j];
