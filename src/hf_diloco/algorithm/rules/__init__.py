@@ -32,6 +32,6 @@ RULES: dict[str, dict[int, type[Rule]]] = {
 def rule_of(config: SyncerConfig) -> type[Rule]:
     """Return the merge rule that the settings of a run select."""
     if is_factory_name(config.merge):
-        return nesterov.CustomMerge
+        return nesterov.Average
     revisions = RULES[config.merge]
     return revisions[max(revision for revision in revisions if revision <= config.revision)]

@@ -46,14 +46,10 @@ class RdaPerTensor(Nesterov):
 
 
 class Average(Nesterov):
-    """Takes the plain average."""
+    """Takes the plain average. The result of a user's merge function (custom.py) is treated like one."""
 
     accumulation = "average"
 
     @classmethod
     def step_scale(cls, share: float) -> float:
         return share
-
-
-class CustomMerge(Average):
-    """Treats the result of a user's merge function (custom.py) like an average."""
