@@ -6,7 +6,7 @@ model with several times the tokens replaces the global one instead. All fragmen
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
@@ -15,7 +15,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import Shares, Update, Version
 from hf_diloco.protocol.syncer.fault_detection import Verdict
 from hf_diloco.protocol.syncer.members import Member
-from hf_diloco.protocol.syncer.open_rounds import MergeRound, OpenRounds
+from hf_diloco.protocol.syncer.open_rounds import MergeRound
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.warning import Warn
 
@@ -38,10 +38,9 @@ class _Return(NamedTuple):
 class Rivals:
     """Decides on the updates of diverged learners."""
 
-    def __init__(self, current: Sequence[Version], shares: WorkShares, open_rounds: OpenRounds) -> None:
+    def __init__(self, current: Sequence[Version], shares: WorkShares) -> None:
         self._current = current
         self._shares = shares
-        self._open_rounds = open_rounds
         self._warnings: list[Warn] = []
         self._returns: dict[int, _Return] = {}  # the latest of each learner
         self._replacing: set[str] = set()  # ids of updates
@@ -106,25 +105,23 @@ class Rivals:
         is_still_apart = earlier.first.diverged_at == update.diverged_at
         return max(update.diverged_at, merged_version.outer_step) if is_still_apart else update.diverged_at
 
-    def adjusted(self, merge: MergeRound, num_steps_left: int) -> MergeRound:
+    def adjusted(self, merge: MergeRound, updates: Collection[Update], num_steps_left: int) -> MergeRound:
         """Return a merge with other shares if it is to replace the global parameters, or would set them back."""
         if not self._replacing.isdisjoint(update_id for _, update_id in merge.participants):
             return replace(merge, shares=Shares(len(merge.participants), step_scale=0.0, diverged_share=1.0))
         if merge.shares is None or not merge.shares.diverged_share:
             return merge
-        weight = self._weight_of_diverged(merge, num_steps_left)
+        weight = self._weight_of_diverged(merge.fragment_index, updates, num_steps_left)
         if weight == 1:
             return merge
         num_learners, step_scale, share = merge.shares
         total = weight * share + 1 - share
         return replace(merge, shares=Shares(num_learners, step_scale / total, weight * share / total))
 
-    def _weight_of_diverged(self, merge: MergeRound, num_steps_left: int) -> float:
-        index = merge.fragment_index
+    def _weight_of_diverged(self, index: int, updates: Collection[Update], num_steps_left: int) -> float:
         merged_at = self._current[index].outer_step
         weights = []
-        for learner_id, _ in merge.participants:
-            update = self._open_rounds.update_of(learner_id, index)
-            if update is not None and update.diverged_at is not None:
+        for update in updates:
+            if update.diverged_at is not None:
                 weights.append(weight_if_behind(update.steps, merged_at - update.diverged_at, num_steps_left))
         return max(weights, default=1.0)

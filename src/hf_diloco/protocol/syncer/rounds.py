@@ -143,7 +143,7 @@ class Rounds:
         self.possible_end = PossibleEnd(self.members, num_epochs)
         self._waits = Waits(config, self.members, self._ending, self.workload, self.deliveries, self.possible_end)
         self.hangs = self._standings.hangs
-        self.rivals = Rivals(self.current, self.shares, self.open_rounds)
+        self.rivals = Rivals(self.current, self.shares)
         self.has_values = recovered is not None
         if recovered:
             self._roster.recover(recovered, now)
@@ -498,7 +498,8 @@ class Rounds:
         updates = self.open_rounds.opened[action.fragment_index].updates.values()
         damping = self.damper.begin_merge(action.fragment_index, updates, self.outer_step, self._due.interval)
         obstacle = None if damping else self.damper.obstacle
-        return replace(self.rivals.adjusted(action, self._num_steps_left), damping=damping, damping_obstacle=obstacle)
+        merge = self.rivals.adjusted(action, updates, self._num_steps_left)
+        return replace(merge, damping=damping, damping_obstacle=obstacle)
 
     def _conclude(self, now: float) -> None:
         """Round the fragments on which a learner lags, and then save the model."""
