@@ -39,7 +39,6 @@ class Recipe:
         batch: The batch of the recipe.
 
     Attributes:
-        batch_size: The examples of one step of the recipe.
         growth: The current G.
     """
 
@@ -49,7 +48,6 @@ class Recipe:
         self._members = members
         self._recipe_learners = config.recipe_learners
         self._batch = batch
-        self.batch_size = batch.size
         self._declared: dict[int, StepSpec] = {}
         self.growth = self._target_growth = 1.0
         self._learners: dict[int, _Learner] = {}
@@ -63,7 +61,7 @@ class Recipe:
     def set_batch(self, batch: RecipeBatch) -> None:
         """Replace the batch of the recipe, which is divided again at the next global step."""
         self._is_corrected |= batch.examples_per_count != self._batch.examples_per_count
-        self._batch, self.batch_size = batch, batch.size
+        self._batch = batch
         self._planned_speeds = {}
         for who, learner in self._learners.items():
             learner.spec = self._sized(self._declared[who])
@@ -91,10 +89,10 @@ class Recipe:
         # short steps, whereas a whole step would keep this learner out of the others' first merges.
         num_remaining = sum(member.connection is not Connection.LEFT for member in self._members.fleet)
         fleet = self._equally_fast(learner_id, max(num_expected, min(self._fleet_size, num_remaining)))
-        learner.wanted_share = divide_batch(self.batch_size, fleet)[0] / learner.spec.num_parts
+        learner.wanted_share = divide_batch(self._batch.size, fleet)[0] / learner.spec.num_parts
         # A rate that is too high would do harm, so G does not count on their return.
         expected = self._equally_fast(learner_id, num_expected)
-        return _rounded(batch_growth(self.batch_size, expected, divide_batch(self.batch_size, expected)))
+        return _rounded(batch_growth(self._batch.size, expected, divide_batch(self._batch.size, expected)))
 
     def _equally_fast(self, learner_id: int, min_learners: int) -> list[Contributor]:
         """Return a learner, the other connected ones, and as many more like it as ``min_learners`` requires."""
@@ -180,7 +178,7 @@ class Recipe:
             momentum_power=scaling.momentum_power,
             batch_share=learner.wanted_share,
             batch_growth=self.growth,
-            recipe_batch=float(self.batch_size),
+            recipe_batch=float(self._batch.size),
             step_examples=float(learner.spec.num_examples),
             examples_per_count=float(self._batch.examples_per_count),
         )
@@ -208,10 +206,10 @@ class Recipe:
     def _plan(self, speeds: dict[int, float]) -> None:
         self._planned_speeds = speeds
         contributors = [_contributor(self._learners[who].spec, speed) for who, speed in speeds.items()]
-        counts = divide_batch(self.batch_size, contributors)
+        counts = divide_batch(self._batch.size, contributors)
         for who, count in zip(speeds, counts, strict=True):
             self._learners[who].wanted_share = count / self._learners[who].spec.num_parts
-        self._target_growth = _rounded(batch_growth(self.batch_size, contributors, counts))
+        self._target_growth = _rounded(batch_growth(self._batch.size, contributors, counts))
 
 
 def _contributor(spec: StepSpec, speed: float) -> Contributor:
