@@ -8,6 +8,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.damper import Damper
 from hf_diloco.protocol.syncer.member_states import Event
 from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
 from hf_diloco.protocol.syncer.schedules import Schedules
@@ -31,7 +32,7 @@ def add_learners(members, *step_seconds):
 def start(**settings):
     config = SyncerConfig(**settings)
     members = Members(config)
-    schedules = Schedules(config, members)
+    schedules = Schedules(config, members, None, Damper(config, members, 0))
     assert schedules.join(0, HELLO, Schedule(), Schedule()) is None
     return members, schedules
 

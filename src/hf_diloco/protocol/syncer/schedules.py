@@ -36,9 +36,7 @@ class Schedules:
     A learner extrapolates the progress, so a steady run needs few messages. The argument ``run`` holds the actual one.
     """
 
-    def __init__(
-        self, config: SyncerConfig, members: Members, recipe: Recipe | None = None, damper: Damper | None = None
-    ) -> None:
+    def __init__(self, config: SyncerConfig, members: Members, recipe: Recipe | None, damper: Damper) -> None:
         self.rate_limit = RateLimit()
         self._recipe = recipe
         self._damper = damper
@@ -147,7 +145,7 @@ class Schedules:
         num_learners = (
             self._members.work.num_learners if config.is_automatic("expected_learners") else config.expected_learners
         )
-        damping_factor = self._damper.rate_factor if self._damper else 1.0
+        damping_factor = self._damper.rate_factor
         rule = rule_of(config)
         wanted = adaptation._replace(
             progress=run.progress,
