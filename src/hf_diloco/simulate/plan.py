@@ -417,14 +417,9 @@ class Needs:
         steady = min(self._num_fragments / self.sync_every, self._max_merges_per_step(site))
         return sum(early) + (num_steps - 1 - len(early)) * steady + self._num_fragments
 
-    def mean_interval(self, site: Site, num_steps: int) -> float:
-        """Return the mean number of steps between two merges of a fragment over a whole run."""
-        return num_steps * self._num_fragments / self.num_merges(site, num_steps)
-
     def join_seconds(self, site: Site) -> float:
         """Estimate how long one learner takes to download the model while the others train."""
-        site = site.downstream
-        mbit = min(site.learner_mbit, min(site.syncer_mbit, site.connection_mbit) / self.shard_fraction)
+        mbit = self.available_mbit(replace(site.downstream, num_learners=1))
         return self.late_join * 8 / (PAYLOAD_FRACTION * mbit * 1e6) + 2 * site.round_trip_seconds
 
     def _max_merges_per_step(self, site: Site) -> float:
@@ -542,7 +537,8 @@ def recommended(
     """
     given = {"expected_learners": site.num_learners, **with_implied_settings(given)}
     base = SyncerConfig(**given)
-    # A run makes the extra merges after crashes only as far as its syncer allows, so they justify no further host.
+    # Frequent crashes shorten the merge interval, but only as far as the syncer keeps up. That is no reason to add
+    # shards, so the syncer is sized for machines that never fail.
     site = replace(site, machines=Machines(up_seconds=math.inf, away_seconds=0.0))
     # All candidates have the same fragments, which are slow to build for hundreds of billions of parameters.
     layout = layout_of(base, shapes)

@@ -24,7 +24,7 @@ def sized_syncer(
     """
     largest = SyncerCpu(CORE_COUNTS[-1])
     best = needs_with(largest, 0)
-    for cpu in map(SyncerCpu, CORE_COUNTS):
+    for cpu in map(SyncerCpu, CORE_COUNTS[:-1]):
         needs = needs_with(cpu, 0)
         if needs.config == best.config and _whitens(needs, cpu, step_seconds, _EARLY_SHARE):
             return cpu, needs
