@@ -99,7 +99,8 @@ DEFAULT_SYNC_EVERY = DefaultNumber(24)
 _type_hints = functools.cache(typing.get_type_hints)
 
 
-def _setting(default: Any, help: str) -> Any:
+def setting(default: Any, help: str) -> Any:
+    """Return a dataclass field with the help text of its command-line option."""
     return field(default=default, metadata={"help": help})
 
 
@@ -115,42 +116,42 @@ class SyncerConfig:
         ConfigError: A value has the wrong type or is out of range.
     """
 
-    preset: str | None = _setting(
+    preset: str | None = setting(
         None,
         "A named group of settings: low-bandwidth (int2, a merge every 40 steps) or paper (the "
         "algorithm of the Decoupled DiLoCo paper). Explicit settings override it.",
     )
-    num_fragments: int = _setting(
+    num_fragments: int = setting(
         DEFAULT_NUM_FRAGMENTS,
         "Number of fragments (P) that the parameters are split into. The default is 24, but adapts to the model's "
         "size, down to 1 for a small model or adapter. An explicit value that the model is too small for is an error.",
     )
-    sync_every: int = _setting(
+    sync_every: int = setting(
         DEFAULT_SYNC_EVERY,
         "Number of steps (H) between two merges of a fragment. Larger values use less bandwidth. The default is 24, "
         "but lower early in the run or after crashes, and higher on slow links. An explicit value always applies.",
     )
-    min_quorum: int = _setting(
+    min_quorum: int = setting(
         1,
         "Minimum number of learners (K) in a merge. With fewer connected, training continues and merges pause. "
         "Learners that finished or left permanently are not waited for. With 1, the fastest learner sets the pace.",
     )
-    expected_learners: int = _setting(
+    expected_learners: int = setting(
         DefaultNumber(1),
         "Number of learners to wait for before training starts. If it is given, weight decay and gradient clipping "
         "assume this many learners for the whole run. Default: wait for one, and follow the number that are working.",
     )
-    start_timeout_seconds: float = _setting(
+    start_timeout_seconds: float = setting(
         300.0, "Start without the missing learners this long after the first learner is ready."
     )
-    overlap_steps: int = _setting(2, "Number of training steps (tau) that a merge may overlap with.")
-    grace_fraction: float = _setting(0.8, "Fraction (gamma) of the slack time that the grace window may use.")
-    max_grace_seconds: float | None = _setting(
+    overlap_steps: int = setting(2, "Number of training steps (tau) that a merge may overlap with.")
+    grace_fraction: float = setting(0.8, "Fraction (gamma) of the slack time that the grace window may use.")
+    max_grace_seconds: float | None = setting(
         None,
         "Maximum length of the grace window, in which a merge waits for slower learners. A learner whose step takes "
         "longer often misses merges. Default: the limit follows the measured step and transfer times.",
     )
-    merge: str = _setting(
+    merge: str = setting(
         _DefaultText("rms"),
         "Merge rule: rms (each row keeps the root mean square of its lengths, and weak directions are lengthened), "
         "rda (radial-directional average of each row), rda-per-tensor (as in the paper), average, or your own as "
@@ -158,137 +159,137 @@ class SyncerConfig:
         "clip gradients as for the combined batch. "
         "If an outer optimizer setting is given, the default is rda.",
     )
-    on_arrival: str = _setting(
+    on_arrival: str = setting(
         _DefaultText("carry"),
         "How a learner applies a merged fragment: carry (keep local progress that is not merged yet) or overwrite "
         "(replace the fragment, as in the paper).",
     )
-    outer_lr: float = _setting(
+    outer_lr: float = setting(
         _DefaultRate(1.0),
         "Learning rate of the outer optimizer (SGD), by default 1. On a new run, setting this or outer_momentum to "
         "any number also changes the defaults of merge, outer_boost and weight_decay_exponent.",
     )
-    outer_momentum: float | None = _setting(
+    outer_momentum: float | None = setting(
         None,
         "Nesterov momentum of the outer optimizer; 0 for none. Default: 1 - 1/sqrt(M) for M working learners, which "
         "changes only the direction of the outer step. The default merge rule uses less, especially for frequent "
         "merges, and lengthens lasting directions unless outer_boost is 0.",
     )
-    outer_boost: float = _setting(
+    outer_boost: float = setting(
         _DefaultRate(1.0),
         "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The default merge rule "
         "uses less, and shortens very noisy updates. The default is 1, or 0 if outer_lr or outer_momentum is given. "
         "Any explicit value turns off damping.",
     )
-    damping: str = _setting(
+    damping: str = setting(
         _DefaultText(AUTO),
         "auto or off. If updates are large, damping lowers the learners' learning rate, and makes up for it in the "
         "outer step. It is part of the default merge rule. Any explicit outer_lr, outer_momentum or outer_boost also "
         "turns it off.",
     )
-    wire_format: str = _setting(
+    wire_format: str = setting(
         _DefaultText("bf16"),
         "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2. The default is bf16, or "
         "int4 if several learners train at least 50 M parameters. Slow links switch to smaller formats.",
     )
-    total_steps: int | None = _setting(
+    total_steps: int | None = setting(
         None,
         "Global step at which the run ends or, with recipe_learners, the number of the recipe's steps. Default: taken "
         "from the first learner's script.",
     )
-    num_shards: int | None = _setting(
+    num_shards: int | None = setting(
         None, "Number of data shards, for scripts that call shard_dataset. Default: taken from the first learner."
     )
-    max_quarantined: int | None = _setting(
+    max_quarantined: int | None = setting(
         None,
         "Maximum number of bad batches, bad rows and unreadable files to skip. One more stops the run, so 0 stops it "
         "at the first. Default: no fixed number, because max_skipped_fraction limits their share.",
     )
-    eval_every: int | None = _setting(
+    eval_every: int | None = setting(
         None,
         "Evaluate the global model every this many steps, on one learner's evaluation dataset. Default: never.",
     )
-    finish_wait_seconds: float = _setting(
+    finish_wait_seconds: float = setting(
         DefaultNumber(60),
         "How long the others may train after a learner has completed the run. The default is 60, or 10 steps if that "
         "is longer; it also stops much slower learners at once, waits longer for an evaluation, and gives the only "
         "reader of a dataset an hour to return. An explicit value replaces all of these.",
     )
-    link_timeout_seconds: float = _setting(
+    link_timeout_seconds: float = setting(
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
     )
-    checkpoint_every_seconds: float = _setting(
+    checkpoint_every_seconds: float = setting(
         DefaultNumber(60),
         "Interval between the syncer's background checkpoints. The default grows with the model from 60 to 1800, and "
         "keeps checkpoints below a tenth of the time. Merges in between are kept in the journal, and a full journal "
         "also starts a checkpoint. Setting any value makes that journal shorter, for a faster recovery.",
     )
-    keep_checkpoints: int = _setting(3, "Number of syncer checkpoints to keep.")
-    save_every: int | None = _setting(
+    keep_checkpoints: int = setting(3, "Number of syncer checkpoints to keep.")
+    save_every: int | None = setting(
         None,
         "Have the syncer and every learner save a checkpoint every this many steps, as a point to roll back to. The "
         "syncer keeps the last keep_checkpoints of these in addition to its regular ones. Default: never.",
     )
-    rollback_window_seconds: float = _setting(
+    rollback_window_seconds: float = setting(
         3600.0,
         "Keep a checkpoint that is at least this old, as a point to roll back to. This takes the disk space of two "
         "more checkpoints; 0 keeps none.",
     )
-    mirror: str | None = _setting(
+    mirror: str | None = setting(
         None,
         "Keep a copy of the run at this path or fsspec URL, such as s3://bucket/run. A syncer whose run directory is "
         "empty restores the run from it. Secrets are not copied. An empty value ends mirroring.",
     )
-    mirror_every_seconds: float = _setting(
+    mirror_every_seconds: float = setting(
         600.0, "Interval between uploads to the mirror. It is at least twice the duration of the last upload."
     )
-    linger_seconds: float = _setting(
+    linger_seconds: float = setting(
         0.0, "How long the syncer stays up after the run has finished, to send the final model to late learners."
     )
-    max_open_rounds: int = _setting(
+    max_open_rounds: int = setting(
         DefaultNumber(8), "Maximum number of concurrent merges. The default adapts to the number and size of fragments."
     )
-    local_mix: float = _setting(
+    local_mix: float = setting(
         0.0, "With on_arrival=overwrite, the fraction (alpha) of the local parameters that a learner keeps."
     )
-    syncer_shards: int = _setting(
+    syncer_shards: int = setting(
         1,
         "Number of syncer processes that divide the fragments, and with them memory, disk and traffic. Shard 0 is the "
         "coordinator. `hf-diloco launch` starts the others; with `hf-diloco syncer`, run `hf-diloco shard` for each.",
     )
-    max_skipped_fraction: float | None = _setting(
+    max_skipped_fraction: float | None = setting(
         None,
         "Largest share of the rows, examples or files that may be skipped as bad before the run stops. Up to 100 rows, "
         "100 batches and 3 files are tolerated whatever their share. Default: 0.01, unless max_quarantined is set.",
     )
-    weight_decay_exponent: float = _setting(
+    weight_decay_exponent: float = setting(
         _DefaultRate(0.5),
         "Divide the weight decay of AdamW or Muon by the number of working learners, or by expected_learners if that "
         "is given, to this power. With 0.5, it regularizes about as much as in data-parallel training on the combined "
         "batch. If outer_lr or outer_momentum is given, the default is 0.",
     )
-    total_tokens: int | None = _setting(
+    total_tokens: int | None = setting(
         None,
         "End the run when all learners together have trained this many tokens, not counting lost work. The script's "
         "learning rate schedule is stretched or compressed to fit. Default: the length is set in steps or epochs.",
     )
-    lr_scale: float = _setting(
+    lr_scale: float = setting(
         1.0,
         "Multiply the learning rate of every learner by this factor, for example by 0.5 when resuming after a loss "
         "spike. It replaces the factor of an earlier resume.",
     )
-    outer_optimizer: str | None = _setting(
+    outer_optimizer: str | None = setting(
         None,
         "Your own outer optimizer, as module:function. The function takes a list of parameters and returns a PyTorch "
         "optimizer. Like outer_lr, it changes other defaults. Default: SGD with outer_lr and outer_momentum.",
     )
-    recipe_learners: int | None = _setting(
+    recipe_learners: int | None = setting(
         None,
         "The script's batch, learning rate and length were chosen for this many learners like the first; pass 1 for a "
         "script that works on one machine. Learners then divide its gradient accumulation, scale the optimizer for "
         "the rest, and share its max_steps. Default: each learner adds its whole batch, as under DDP.",
     )
-    recipe_batch_size: int | None = _setting(
+    recipe_batch_size: int | None = setting(
         None,
         "The examples in one optimizer step of the recipe, over all its devices and accumulated batches. If a loop "
         "accumulates by its own count, the size is multiplied by that count, unless it equals the loop's whole step. "

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
 
-from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig, require
+from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig, require, setting
 from hf_diloco.errors import ConfigError, Setting
 
 METHODS = ("data-parallel", "elastic data-parallel", "synchronous DiLoCo", "streaming DiLoCo", "decoupled DiLoCo")
@@ -17,38 +16,34 @@ _BACKWARD = 2 / 3  # the backward pass's fraction of a step
 _MIN_STEPS_BETWEEN_FAILURES = 0.01  # across all chips
 
 
-def _setting(default: Any, help: str) -> Any:
-    return field(default=default, metadata={"help": help})
-
-
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
     """A cluster's machines, failure rates and network. Invalid values raise ``ConfigError``."""
 
-    num_chips: int = _setting(16384, "Total number of accelerators.")
-    chips_per_slice: int = _setting(8, "Accelerators that fail together, such as a node. Leftover chips are unused.")
-    num_learners: int = _setting(8, "Number of learners (M) that share the slices.")
-    step_seconds: tuple[float, ...] = _setting(
+    num_chips: int = setting(16384, "Total number of accelerators.")
+    chips_per_slice: int = setting(8, "Accelerators that fail together, such as a node. Leftover chips are unused.")
+    num_learners: int = setting(8, "Number of learners (M) that share the slices.")
+    step_seconds: tuple[float, ...] = setting(
         (1.0,), "Step time of each learner, as in 1:1.2. A shorter list is repeated."
     )
-    hours_between_slowdowns: float = _setting(math.inf, "Mean time between temporary slowdowns of a learner.")
-    slowdown: float = _setting(1.5, "Factor by which a slowdown lengthens a step.")
-    slowdown_seconds: float = _setting(600.0, "Mean duration of a slowdown.")
-    chip_hours_between_failures: float = _setting(
+    hours_between_slowdowns: float = setting(math.inf, "Mean time between temporary slowdowns of a learner.")
+    slowdown: float = setting(1.5, "Factor by which a slowdown lengthens a step.")
+    slowdown_seconds: float = setting(600.0, "Mean duration of a slowdown.")
+    chip_hours_between_failures: float = setting(
         50_700, "Mean time between failures of one accelerator. The default is from Llama 3 on 16,384 H100s."
     )
-    elastic: bool = _setting(
+    elastic: bool = setting(
         False, "Whether a learner continues without a failed slice, instead of restarting with a spare."
     )
-    away_seconds: float = _setting(600.0, "Mean time to repair a slice.")
-    shrink_seconds: float = _setting(30.0, "Pause of an elastic learner after it loses slices.")
-    grow_seconds: float = _setting(30.0, "Pause of an elastic learner after it regains slices.")
-    restart_seconds: float = _setting(300.0, "Time to restart a non-elastic learner.")
-    num_scavenged_learners: int = _setting(0, "Additional learners that are available for part of each day.")
-    scavenged_hours: float = _setting(12.0, "Hours per day that the additional learners are available.")
-    num_sites: int = _setting(1, "Number of sites that host the learners. Each scavenged learner adds one.")
-    line_gbits: float = _setting(math.inf, "Bandwidth of each site in Gbit/s.")
-    num_parameters: float = _setting(8e9, "Number of model parameters. It affects only the network traffic.")
+    away_seconds: float = setting(600.0, "Mean time to repair a slice.")
+    shrink_seconds: float = setting(30.0, "Pause of an elastic learner after it loses slices.")
+    grow_seconds: float = setting(30.0, "Pause of an elastic learner after it regains slices.")
+    restart_seconds: float = setting(300.0, "Time to restart a non-elastic learner.")
+    num_scavenged_learners: int = setting(0, "Additional learners that are available for part of each day.")
+    scavenged_hours: float = setting(12.0, "Hours per day that the additional learners are available.")
+    num_sites: int = setting(1, "Number of sites that host the learners. Each scavenged learner adds one.")
+    line_gbits: float = setting(math.inf, "Bandwidth of each site in Gbit/s.")
+    num_parameters: float = setting(8e9, "Number of model parameters. It affects only the network traffic.")
 
     def __post_init__(self) -> None:
         for name in ("num_chips", "chips_per_slice", "num_learners", "num_sites"):
