@@ -9,8 +9,9 @@ from support.children import wait_until
 
 from hf_diloco.storage import checkpoint
 from hf_diloco.storage.files import NotWrittenError
-from hf_diloco.syncer import disk_wait, service
+from hf_diloco.syncer import service
 from hf_diloco.syncer.export import model_directory
+from hf_diloco.syncer.history import checkpointing
 
 pytestmark = pytest.mark.fast
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.fast
 @pytest.fixture
 def fill(monkeypatch):
     """Return a function that makes a module's directories fail until the returned event is set."""
-    monkeypatch.setattr(disk_wait, "_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(checkpointing, "_DISK_RETRY_SECONDS", 0.01)
     monkeypatch.setattr(service, "_STATUS_EVERY_SECONDS", 0.01)
 
     def fill(module):

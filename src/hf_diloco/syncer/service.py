@@ -233,7 +233,7 @@ class Syncer:
         if amendments.apply(self._run.outer_step):
             self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
             amend = partial(amend_latest, self._directory, self._run.initial_model)
-            self._run.checkpointer.disk.retry(amend, self._serve, "The export waits")
+            self._run.checkpointer.retry_until_written(amend, self._serve, "The export waits")
             self._export()
             self.mirror.request_model_upload()
             amendments.confirm()
@@ -318,7 +318,7 @@ class Syncer:
             wait([export])
             return export.result()
 
-        notice = self._run.checkpointer.disk.retry(write, self._serve, "The export waits")
+        notice = self._run.checkpointer.retry_until_written(write, self._serve, "The export waits")
         self._run_clock.stop(time.monotonic(), is_outage=is_outage)
         if notice:
             self._tape.warn(notice)

@@ -1,4 +1,4 @@
-"""Coordinates the checkpoints of all syncer shards, and collects their fragments when a run stops."""
+"""Coordinates the checkpoints of all syncer shards, and waits for room on the disk when the run needs one."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from torch import Tensor
 
@@ -26,12 +27,15 @@ from hf_diloco.storage.rollback import has_all_fragments
 from hf_diloco.storage.saved_run import Facts
 from hf_diloco.storage.saver import Saver
 from hf_diloco.storage.tape import Tape
-from hf_diloco.syncer.disk_wait import DiskWait, Wait
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
 from hf_diloco.syncer.shards.remote import RemoteShards
 
 _POLL_SECONDS = 0.05  # for the thread that writes a checkpoint
 _COLLECT_RETRY_SECONDS = 10.0
+_DISK_RETRY_SECONDS = 1.0
+
+_Result = TypeVar("_Result")
+Wait = Callable[[Callable[[], bool]], None]  # keeps the status current until a condition holds
 
 
 class Checkpointer:
@@ -53,7 +57,7 @@ class Checkpointer:
         catalog: Catalog,
         wait: Wait,
     ) -> None:
-        self.disk = DiskWait(tape)
+        self.disk_notes: list[str] = []  # These tell the status why the run waits for its disk.
         self._spikes = spikes
         self._catalog = catalog
         self._wait = wait
@@ -132,7 +136,7 @@ class Checkpointer:
         except NotWrittenError:
             if not self._is_wanted:
                 raise
-        self.disk.retry(self._write_wanted, self._wait, "To keep an evaluated model, merges are paused")
+        self.retry_until_written(self._write_wanted, self._wait, "To keep an evaluated model, merges are paused")
         return True
 
     def _write_wanted(self) -> None:
@@ -140,6 +144,29 @@ class Checkpointer:
         if self._is_wanted:  # A missing shard must not hold up the others.
             self.begin()
             self._wait(self._take_result)
+
+    def retry_until_written(self, write: Callable[[], _Result], wait: Wait, consequence: str) -> _Result:
+        """Repeat a write until it succeeds. Raise its ``NotWrittenError`` only if the syncer is stopped."""
+        try:
+            while True:
+                began_at = time.monotonic()
+                try:
+                    return write()
+                except NotWrittenError as error:
+                    self._tape.make_room()
+                    if self._tape.stopping.is_set():
+                        raise
+                    note = f"{consequence} until there is room on the disk, or the syncer is stopped. {error}"
+                if not self.disk_notes:
+                    self._tape.warn(note)
+                self.disk_notes = [note]
+                self._pause(wait, max(_DISK_RETRY_SECONDS, time.monotonic() - began_at))
+        finally:
+            self.disk_notes = []
+
+    def _pause(self, wait: Wait, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        wait(lambda: self._tape.stopping.is_set() or time.monotonic() >= until)
 
     def _take_result(self) -> bool:
         try:
@@ -196,7 +223,9 @@ class Checkpointer:
         """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
         self._catalog.end_checkpoint(stored_in(self._directory))
         facts = self._flushed_facts(is_last=True)
-        path = self.disk.retry(lambda: self._saver.write_now(facts, lambda: remote), self._wait, "The run cannot end")
+        path = self.retry_until_written(
+            lambda: self._saver.write_now(facts, lambda: remote), self._wait, "The run cannot end"
+        )
         self._record(path, facts.coverage, durable=True)
         self._catalog.close()
         self.delete_released()  # The export of the model needs room too.
