@@ -73,7 +73,8 @@ class Saver:
         self.is_evaluated = False  # the last checkpoint that was started
         self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
         self._earliest_due_at = self.due_at
-        self._has_unjournaled_merge = False
+        # A shard could not write its journal, so only the next checkpoint makes a merge durable.
+        self.has_unjournaled_merge = False
         self._max_journal_bytes = self._choose_max_journal_bytes()
 
     @property
@@ -95,14 +96,10 @@ class Saver:
         max_bytes = self._max_journal_bytes if shards_have_room else short_bytes
         return (
             now >= self.due_at
-            or (self._has_unjournaled_merge and now >= self._earliest_due_at)
+            or (self.has_unjournaled_merge and now >= self._earliest_due_at)
             or self._has_passed_save_every()
             or self._journal.size_bytes > max_bytes
         )
-
-    def record_unjournaled_merge(self) -> None:
-        """Record that a shard could not write its journal, so that only the next checkpoint makes a merge durable."""
-        self._has_unjournaled_merge = True
 
     def _choose_max_journal_bytes(self) -> float:
         num_parameters = self._state.num_owned_parameters
@@ -116,15 +113,13 @@ class Saver:
         step = min(max(version.outer_step for version in self._state.versions), self._run_spec.last_step)
         return step // every > self._last_step // every
 
-    def begin(
-        self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False, is_evaluated: bool = False
-    ) -> None:
+    def begin(self, facts: Facts, remote: Remote = dict, *, is_hourly: bool = False) -> None:
         """Start writing a checkpoint in the background. The previous one must have finished."""
         assert self._thread is None
         self._last_step = facts.outer_step
         self._began_at = time.monotonic()
-        self.is_evaluated = is_evaluated
-        self._has_unjournaled_merge = False
+        self.is_evaluated = bool(facts.written_for)
+        self.has_unjournaled_merge = False
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
             target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True

@@ -20,8 +20,9 @@ def test_events_before_a_checkpoint_are_flushed_first(tmp_path, monkeypatch):
     saver.begin.side_effect = lambda *args, **options: flushed_before_save.extend(flushed)
     tape.record(events.Layout(num_fragments=3))
     facts = MagicMock(return_value=Facts(1, 0, True, [], [], 0, 0, tape.size_bytes))
+    shards, state, mirror = MagicMock(), MagicMock(), MagicMock()
     Checkpointer(
-        saver, MagicMock(), MagicMock(), tape, facts, spikes=MagicMock(), catalog=MagicMock(), wait=MagicMock()
+        saver, shards, state, tape, facts, mirror, spikes=MagicMock(), catalog=MagicMock(), wait=MagicMock()
     ).begin()
     tape.close()
     assert flushed_before_save == [tape.size_bytes]

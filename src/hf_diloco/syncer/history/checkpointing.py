@@ -51,7 +51,7 @@ class Checkpointer:
         state: GlobalState,
         tape: Tape,
         facts: Callable[[], Facts],
-        mirror: Mirror | None = None,
+        mirror: Mirror,
         *,
         spikes: SpikeWatch,
         catalog: Catalog,
@@ -84,18 +84,17 @@ class Checkpointer:
     def begin(self, *, is_for_mirror: bool = False) -> None:
         """Start a background checkpoint. One for the mirror or for an evaluation gets all shards' fragments."""
         facts = self._flushed_facts()
-        is_evaluated = bool(facts.written_for)
         self._coverage = facts.coverage
         self._is_for_mirror = is_for_mirror
         is_hourly = self._saver.is_hourly_due and (self._shards.all_serving or self._shards.checkpoint is None)
         remote = self._shards.save(
             self._state,
             facts,
-            collect=is_for_mirror or is_evaluated,
+            collect=is_for_mirror or bool(facts.written_for),
             is_hourly=is_hourly,
             spike_steps=self._saver.spike_steps,
         )
-        self._saver.begin(facts, remote.result, is_hourly=is_hourly, is_evaluated=is_evaluated)
+        self._saver.begin(facts, remote.result, is_hourly=is_hourly)
 
     def begin_if_due(self, now: float) -> None:
         """Start a background checkpoint if the schedule or the catalog asks for one, and none is in progress."""
@@ -105,7 +104,7 @@ class Checkpointer:
         self._poll_spikes(now)
         if not self._shards.all_serving:
             self._catalog.postpone()
-        is_for_mirror = self._mirror is not None and self._shards.all_serving and self._mirror.reserve(now)
+        is_for_mirror = self._shards.all_serving and self._mirror.reserve(now)
         is_evaluated = self._is_wanted and now >= self._saver.next_evaluated_at
         if is_for_mirror or is_evaluated or self._saver.is_due(now, shards_have_room=self._shards.all_have_room):
             self.begin(is_for_mirror=is_for_mirror)
@@ -117,14 +116,14 @@ class Checkpointer:
     def _poll_spikes(self, now: float) -> None:
         self._spikes.poll(now)
         # The mirror's newest copy may already be damaged, so it needs the chosen checkpoint soon.
-        if self._mirror is not None and set(self._spikes.kept_steps) - set(self._saver.spike_steps):
+        if set(self._spikes.kept_steps) - set(self._saver.spike_steps):
             self._mirror.request_upload()
         self._saver.spike_steps = self._spikes.kept_steps
 
     def record_merge(self, merge: events.Round) -> None:
         """Bring the next checkpoint forward if a merge is in no journal."""
         if merge.journal is None:
-            self._saver.record_unjournaled_merge()
+            self._saver.has_unjournaled_merge = True
 
     def poll(self) -> bool:
         """Return whether a background checkpoint has completed.
@@ -179,7 +178,7 @@ class Checkpointer:
         self._record(path, self._coverage, durable=False)
         if self._saver.is_evaluated and self._is_wanted and not has_all_fragments(path):
             raise NotWrittenError(f"A syncer shard could not write or deliver its part of {path}.")
-        if self._is_for_mirror and self._mirror is not None:
+        if self._is_for_mirror:
             self._mirror.upload(path)
         return True
 
