@@ -11,7 +11,6 @@ Each checkpoint is a directory with a name such as ``step-00000123`` and the fol
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import os
@@ -32,7 +31,7 @@ from torch import Tensor
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.protocol.ancestry import Ancestry
-from hf_diloco.storage.files import NotWrittenError, flush, link_or_copy, undo_interrupted_replacements
+from hf_diloco.storage.files import NotWrittenError, checksum_of, flush, link_or_copy, undo_interrupted_replacements
 
 logger = logging.getLogger(__name__)
 
@@ -306,11 +305,7 @@ def _save_tensors(path: Path, values: Mapping[str, Tensor]) -> None:
 
 
 def _checksum(path: Path) -> dict[str, Any]:
-    with path.open("rb") as file:
-        digest = hashlib.sha256()
-        while piece := file.read(1 << 20):
-            digest.update(piece)
-        return {"sha256": digest.hexdigest(), "size_bytes": file.tell()}
+    return {"sha256": checksum_of(path), "size_bytes": path.stat().st_size}
 
 
 if not TYPE_CHECKING:

@@ -8,7 +8,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.storage.mirror.store import Manifest, Store, checksum_of
+from hf_diloco.storage.files import checksum_of
+from hf_diloco.storage.mirror.store import Manifest, Store
 
 
 def inherit_model(manifest: Manifest, previous: Manifest | None) -> Manifest:

@@ -15,7 +15,6 @@ begins a higher one. A syncer on the old host stops uploading when it sees that,
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import re
 import secrets
 from collections.abc import Iterator
@@ -25,7 +24,7 @@ from typing import NamedTuple
 import msgspec
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.storage.files import flush, write_whole
+from hf_diloco.storage.files import checksum_of, flush, write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 
 _GENERATION = re.compile(r"generation-[0-9]{6}-[0-9a-f]{8}")
@@ -208,15 +207,6 @@ class Store:
         position.save(directory)
         self.write(f"{position.generation}/claim", b"hf-diloco\n")
         return position
-
-
-def checksum_of(path: Path) -> str:
-    """Return the SHA-256 of a file."""
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while piece := file.read(1 << 20):
-            digest.update(piece)
-    return digest.hexdigest()
 
 
 def open_mirror(directory: RunDirectory, url: str) -> Store:

@@ -18,10 +18,10 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.port.route import join_address
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.evaluated import stored_weights
-from hf_diloco.storage.files import link_or_copy, link_tree
+from hf_diloco.storage.files import checksum_of, link_or_copy, link_tree
 from hf_diloco.storage.mirror.final_model import inherit_model, upload_model
 from hf_diloco.storage.mirror.ownership import MirrorTakenError, Owner, own_position, register_owner
-from hf_diloco.storage.mirror.store import Manifest, Position, Store, checksum_of
+from hf_diloco.storage.mirror.store import Manifest, Position, Store
 from hf_diloco.storage.rollback import has_all_fragments
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT
