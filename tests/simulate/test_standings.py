@@ -78,7 +78,7 @@ def test_learner_that_stands_by_completes_the_run_if_the_other_quits(unit):
     run.run(400)
     assert run.is_over
     assert run.processes[1].milestones.last_step_at > 80
-    assert run.syncer.shared_progress.share(run.now) == pytest.approx(1, abs=0.01)
+    assert run.syncer.rounds.workload.share() == pytest.approx(1, abs=0.01)
 
 
 def test_learner_that_stands_by_does_not_train_after_an_early_stop():
@@ -110,7 +110,7 @@ def test_short_run_waits_for_a_long_evaluation_only_if_much_work_would_be_lost(u
     run = start(machine(num_examples=70, step_seconds=1.1), pausing, unit=unit, length=length)
     run.run(1000)
     assert (run.saved_at > 400) == waits
-    assert run.syncer.shared_progress.share(run.now) > 0.95
+    assert run.syncer.rounds.workload.share() > 0.95
 
 
 @pytest.mark.parametrize("kind", ["pause", "preemption", "crash"])

@@ -115,7 +115,7 @@ class RunCoordinator:
         self._tape = tape
         self._directory = run_directory
         self._lost_until = 0  # step of the last merge that could not be restored
-        self._journal = journal = journal or Journal(run_directory.journal, tape, overlap=True)
+        journal = journal or Journal(run_directory.journal, tape, overlap=True)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
             self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command
@@ -156,7 +156,6 @@ class RunCoordinator:
         if saved is not None and resumption.history.final:
             self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
-        self.possible_end = self.rounds.possible_end
         self.score_reports = ScoreReports(self.catalog, self.rounds, tape, links, run_directory.path)
         self.evaluations = EvaluationSchedule(
             self.rounds, links, tape, self.ledger, self.score_reports, self.outer_step
@@ -167,7 +166,6 @@ class RunCoordinator:
         )
         self.shared_progress.rate_limit.reset(resumption.history.rate_limit)
         self.wait_report = WaitReport(self.rounds, links, tape, self.evictions)
-        self.hangs = self.rounds.hangs
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
     def _resume(self, saved: SavedRun, resumption: Resumption, directory: RunDirectory) -> Recovered:
@@ -366,7 +364,7 @@ class RunCoordinator:
             case ms.MayEnd():
                 self._handle(learner_id, message)
                 share = self.rounds.workload.share()
-                for answer in self.possible_end.answer(learner_id, message, self.rounds.current, share):
+                for answer in self.rounds.possible_end.answer(learner_id, message, self.rounds.current, share):
                     self._links.send(list(answer.learner_ids), answer.message)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
@@ -503,9 +501,9 @@ class RunCoordinator:
         now = time.monotonic()
         self._count_work()
         actions = self.rounds.tick(now)
-        for learner_id in self.hangs.hung:
+        for learner_id in self.rounds.hangs.hung:
             self.data.revoke(learner_id)
-        self.evaluations.withdraw_if_stuck(self.hangs.hung, now)
+        self.evaluations.withdraw_if_stuck(self.rounds.hangs.hung, now)
         self._perform(actions)
 
     def poll(self) -> None:
@@ -676,8 +674,8 @@ class RunCoordinator:
             rate_limit=self.shared_progress.rate_limit.value,
             rate_factor=self.rounds.damper.merged_factor,
             has_stopped_early=self.has_stopped_early,
-            recent_losses=self.health.spikes.recent_losses(newest),
-            loss_datasets=self.health.spikes.loss_datasets,
+            recent_losses=self.health.spikes.detector.snapshot(newest),
+            loss_datasets=self.health.spikes.detector.datasets,
             formats=copy.deepcopy(self.ledger.formats),
             damping=copy.deepcopy(self.ledger.damping),
         )
@@ -694,7 +692,7 @@ class RunCoordinator:
             for member in self.rounds.members.connected():
                 self.ledger.account(member.learner_id).record_end(member.standing)
             self.ledger.end()
-            if num_epochs := self.possible_end.end(self.rounds.workload.share()):
+            if num_epochs := self.rounds.possible_end.end(self.rounds.workload.share()):
                 self.data.end_after(num_epochs)
             self.shared_progress.end(self.checkpointer.latest_step())
             self.shared_progress.tell_latecomers()

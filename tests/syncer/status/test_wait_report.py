@@ -40,7 +40,7 @@ class LostSite(JobRun):
 
     def status_at(self, seconds):
         self.run(seconds)
-        status = Status(state="training", ends_in_seconds=66, progress=self.syncer.shared_progress.share(self.now))
+        status = Status(state="training", ends_in_seconds=66, progress=self.syncer.rounds.workload.share())
         self.syncer.wait_report.describe(status, self.now)
         return status
 

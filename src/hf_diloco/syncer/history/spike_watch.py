@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.ancestry import Ancestry
-from hf_diloco.protocol.syncer.loss_spikes import Datasets, RecentLosses, RecoveryDetector, Spike, SpikeDetector
+from hf_diloco.protocol.syncer.loss_spikes import Datasets, RecoveryDetector, Spike, SpikeDetector
 from hf_diloco.storage.rollback import Rollback, all_checkpoints, fallback_step, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import Facts
@@ -35,10 +35,10 @@ class SpikeWatch:
     """
 
     def __init__(self, config: SyncerConfig, tape: Tape, directory: RunDirectory) -> None:
+        self.detector = SpikeDetector()  # Each checkpoint stores its recent losses.
         self._config = config
         self._tape = tape
         self._directory = directory
-        self._detector = SpikeDetector()
         self._incarnation = 0
         self._num_spikes = 0
         self._found: Spike | None = None
@@ -56,7 +56,7 @@ class SpikeWatch:
         if facts:
             # Releases before 0.11.0 stored the losses without their datasets.
             datasets = facts.loss_datasets or {who: reader.dataset for who, reader in facts.data.readers.items()}
-            self._detector = SpikeDetector(facts.recent_losses, datasets)
+            self.detector = SpikeDetector(facts.recent_losses, datasets)
         self._incarnation = incarnation
         self._last_rollback = last_rollback(self._directory)
         records = [record for record in read_spikes(self._directory) if facts and not _is_undone(record, ancestry)]
@@ -72,19 +72,10 @@ class SpikeWatch:
         if len(lasting) < len(self._lasting):
             logger.info("[syncer · step %d] The training loss has recovered from a spike.", outer_step)
             self._follow(lasting)
-        if spike := self._detector.add(outer_step, losses, datasets):
+        if spike := self.detector.add(outer_step, losses, datasets):
             self._num_spikes += 1
             self._found = self._found or spike
             self._found_at_step = outer_step
-
-    def recent_losses(self, outer_step: int) -> RecentLosses:
-        """Return the losses to store in the checkpoint of a step."""
-        return self._detector.snapshot(outer_step)
-
-    @property
-    def loss_datasets(self) -> dict[int, str]:
-        """The datasets of :meth:`recent_losses`."""
-        return self._detector.datasets
 
     @property
     def kept_steps(self) -> tuple[int, ...]:

@@ -64,7 +64,7 @@ class SharedProgress:
         self._batch = BatchChoice(run_spec, self.recipe, ledger, tape, self._warn) if self.recipe else None
         self._schedules = Schedules(config, rounds.members, self.recipe, rounds.damper)
         self.rate_limit = self._schedules.rate_limit
-        self._measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
+        self.measure = Measure(run_spec, rounds, ledger, data, self.recipe, time.monotonic())
         self.setting_warnings: deque[str] = deque(maxlen=_MAX_SETTING_WARNINGS)  # The summary repeats these.
         self._missed_stop = set(missed_stop)
         self._reviewed_at = -math.inf  # the last report of training
@@ -73,15 +73,6 @@ class SharedProgress:
         self._reported: dict[int, Work] = {}  # on the current connection
         self._ended_early: set[int] = set()  # learners that the user has been told about
         self._warned: deque[tuple[str, str]] = deque(maxlen=_MAX_WARNINGS)  # with the process, which may reconnect
-
-    @property
-    def measure(self) -> Measure:
-        """The measure of the run's progress."""
-        return self._measure
-
-    def share(self, now: float) -> float:
-        """Return the share of the run that is done, from 0 to 1."""
-        return self._rounds.workload.share()
 
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission, run_key: str) -> None:
         """Send an admitted learner its schedule, and tell both terminals how its settings differ from the run's."""
@@ -124,9 +115,9 @@ class SharedProgress:
         adaptation = adaptation._replace(stretch=stretch_of(self._run_spec, hello))
         if self.recipe is not None:
             self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
-        self._measure.drift.forget(learner_id)
-        self._measure.count(now)
-        position = self._measure.position(None)
+        self.measure.drift.forget(learner_id)
+        self.measure.count(now)
+        position = self.measure.position(None)
         saved = hello.saved_work if hello.continues_checkpoint else None
         were_all_cut_off = not self._has_run_gone_on_without(learner_id, now)
         if saved is not None and saved.run_key == run_key and were_all_cut_off and saved.progress > position.progress:
@@ -220,7 +211,7 @@ class SharedProgress:
             self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
         elif member.steps == 2 and self._rounds.phase is RunPhase.TRAINING:
             # Its second report, which tells its speed, arrived while the cautious schedule was still in flight.
-            self._send(learner_id, self._schedules.review(learner_id, self._measure.position(member), time.monotonic()))
+            self._send(learner_id, self._schedules.review(learner_id, self.measure.position(member), time.monotonic()))
 
     def review(self, learner_id: int, report: ms.Progress) -> list[Action]:
         """Update the progress and the schedules after a learner's report, and return the actions that follow."""
@@ -230,7 +221,7 @@ class SharedProgress:
         member = self._rounds.members[learner_id]
         self._reviewed_at = now
         self.rate_limit.record(learner_id, report.rate_offer)
-        self._measure.follow_steps(member)
+        self.measure.follow_steps(member)
         if report.step is not None and report.steps:
             self._observe(learner_id, report.step)
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))
@@ -239,8 +230,8 @@ class SharedProgress:
             self.recipe.review(self._rounds.outer_step)
         if self._batch is not None and (advice := self._batch.take_growth_advice()):
             self._warn(*advice, is_advice=True)
-        self._measure.estimate(member)
-        position = self._measure.position(member)
+        self.measure.estimate(member)
+        position = self.measure.position(member)
         is_waiting = report.expects_end
         if is_waiting and self._rounds.deliveries.needs_trial_step(member, now):
             position = position.with_step_left()
@@ -267,25 +258,25 @@ class SharedProgress:
         if isinstance(report, ms.DataRequest) and self._run_spec.length.unit is Unit.EPOCHS:
             max_steps = self._rounds.delivery_times.steps_left(member, now)
         report = self._data.take(learner_id, report, self._rounds, now, max_steps)
-        self._measure.count(now, learner_id)
+        self.measure.count(now, learner_id)
         self._announce(now)
         return report
 
     def _count(self, learner_id: int, trained: Work) -> None:
         previous = self._reported.get(learner_id)
         if previous is not None:
-            self._measure.advance(trained.since(previous))
+            self.measure.advance(trained.since(previous))
         elif learner_id not in self._apart:
-            self._measure.advance(trained)
+            self.measure.advance(trained)
         self._reported[learner_id] = trained
         if not self._schedules.is_ahead(learner_id):
             self._missed_stop.discard(learner_id)
 
     def _announce(self, now: float) -> None:
         """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""
-        for member in self._schedules.take_paused(self.share(now), now):
+        for member in self._schedules.take_paused(self._rounds.workload.share(), now):
             is_paused = member.steps > 0 and member.activity is Activity.ACTIVE  # the others get a lease first
-            position = self._measure.position(member if member.steps else None, is_paused=is_paused)
+            position = self.measure.position(member if member.steps else None, is_paused=is_paused)
             merged_at = max(version.outer_step for version in self._rounds.current) if member.steps else 0
             if position.progress or merged_at:
                 self._send(member.learner_id, self._schedules.announce(member, position, merged_at))
@@ -296,12 +287,12 @@ class SharedProgress:
         The final merges are numbered after the last step. If the latest checkpoint already has their number, the run
         ends there, because the final checkpoint must not sort before another.
         """
-        self._measure.count(time.monotonic())
+        self.measure.count(time.monotonic())
         if self._had_ended:
             return
         unit, outer_step = self._run_spec.length.unit, self._rounds.outer_step
         has_epochs = unit is Unit.EPOCHS and not any(one.num_unread for one in self._data.coverage())
-        if has_epochs or (unit.follows_tokens and self.share(time.monotonic()) >= 1 - LENGTH_TOLERANCE):
+        if has_epochs or (unit.follows_tokens and self._rounds.workload.share() >= 1 - LENGTH_TOLERANCE):
             self._run_spec.estimated_steps = max(outer_step - 1 if checkpoint_step < outer_step else outer_step, 1)
 
     def tell_latecomers(self) -> None:

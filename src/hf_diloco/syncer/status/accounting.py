@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import math
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -297,7 +297,7 @@ class Ledger:
         self.damping = DampingTotals()
         self._num_fragments = num_fragments
         self._restorable: dict[int, Account] = {}  # included in the account RETIRED, oldest first
-        self._rates: defaultdict[str, Rate] = defaultdict(Rate)
+        self._received_rate, self._sent_rate = Rate(), Rate()
 
     def begin(self, first_step: int) -> None:
         """Record the step at which a new run begins. Call this before its first checkpoint."""
@@ -493,10 +493,6 @@ class Ledger:
         for account in self.accounts.values():
             account.has_ended = True
 
-    def rate(self, name: str, total: float, now: float) -> float | None:
-        """Record the current value of the counter ``name`` and return its rate of increase per second."""
-        return self._rates[name].of(total, now)
-
     def status(self, members: Mapping[int, tuple[str, str]], now: float, *, wants_damping: bool = True) -> Status:
         """Build the run status from the counts. ``members`` maps learner IDs to their state and status message."""
         learners = []
@@ -517,8 +513,8 @@ class Ledger:
             mean_participants=self.num_participants / self.num_merges if self.num_merges else None,
             bytes_received=self.bytes_received,
             bytes_sent=self.bytes_sent,
-            bytes_received_per_second=self.rate("received", self.bytes_received, now),
-            bytes_sent_per_second=self.rate("sent", self.bytes_sent, now),
+            bytes_received_per_second=self._received_rate.of(self.bytes_received, now),
+            bytes_sent_per_second=self._sent_rate.of(self.bytes_sent, now),
             learners=learners,
             departed_learners=retired.num_learners,
             departed_tokens_trained=retired.tokens_trained,

@@ -144,7 +144,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
     status = run.ledger.status(_states_and_notes(run, now), now, wants_damping=run.rounds.config.damping != "off")
     status.state = _state_name(run)
     status.outer_step = run.outer_step
-    status.progress = run.shared_progress.share(now)
+    status.progress = run.rounds.workload.share()
     status.num_partitions = run.run_spec.hello.num_shards
     status.total_epochs = run.run_spec.num_epochs
     _describe_recipe(status, run, status.progress)
@@ -179,7 +179,7 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
             learner.note = f"evicted: {reason}"
         member = run.rounds.members.get(learner.learner_id)
         if member is not None and member.incarnation:  # else it left under an earlier syncer
-            learner.finished = member.activity in FINISHED or learner.learner_id in run.possible_end.finished
+            learner.finished = member.activity in FINISHED or learner.learner_id in run.rounds.possible_end.finished
         if member is not None and member.connection in LINKED:
             learner.hung = member.is_hung
             upload = run.rounds.traffic.upload_plan(member)
@@ -234,7 +234,7 @@ def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, s
         state, note = learners[evaluator]
         if run.evaluations.has_begun or not note:
             learners[evaluator] = state, "evaluating the global model"
-    for learner_id, note in run.hangs.notes(now).items():
+    for learner_id, note in run.rounds.hangs.notes(now).items():
         learners[learner_id] = learners[learner_id][0], note
     if run.checkpointer.disk_notes:  # The syncer reads no reports meanwhile, so a silent learner is not at fault.
         for learner_id, (state, _) in learners.items():
