@@ -411,10 +411,6 @@ class RunCoordinator:
 
     def _on_progress(self, learner_id: int, message: ms.Progress) -> None:
         message = self.shared_progress.on_run_clock(learner_id, message)
-        account = self.ledger.account(learner_id)
-        has_discarded = message.tokens_overwritten > account.overwritten.get(account.incarnation, 0)
-        if has_discarded and self.run_spec.config.on_arrival == "carry":  # `overwrite` discards steps by design
-            self.data.rejected(learner_id)
         self._count_tokens(learner_id, message)
         self._count_work(learner_id)
         self._handle(learner_id, message)
@@ -467,6 +463,8 @@ class RunCoordinator:
         account = self.ledger.account(learner_id)
         discarded = progress.tokens_overwritten
         if discarded > account.overwritten.get(account.incarnation, 0):
+            if self.run_spec.config.on_arrival == "carry":  # `overwrite` discards steps by design
+                self.data.rejected(learner_id)
             event = events.Discarded(
                 learner_id=learner_id,
                 tokens_trained=progress.tokens,
@@ -696,9 +694,8 @@ class RunCoordinator:
                 self.data.end_after(num_epochs)
             self.shared_progress.end(self.checkpointer.latest_step())
             self.shared_progress.tell_latecomers()
-            if not (
-                self.has_stopped_early and any(one.score.metric for one in self.catalog.offers)
-            ):  # else the script chose to stop
+            has_chosen_to_stop = self.has_stopped_early and any(one.score.metric for one in self.catalog.offers)
+            if not has_chosen_to_stop:
                 self.data.warn_if_unread()
         self.overlap.measure()
         self._auxiliary.finish()

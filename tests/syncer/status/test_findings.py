@@ -96,8 +96,8 @@ def test_clock_adds_the_time_from_the_first_learner_to_the_written_model(tmp_pat
     assert clock.read(700, []) == 150
 
 
-def test_clock_includes_training_without_a_syncer():
-    clock = RunClock()
+def test_clock_includes_training_without_a_syncer(tmp_path):
+    clock = RunClock(tmp_path / "clock.json")
     assert clock.read(0, []) is None
     clock.start(0)
     learners = [LearnerStatus(training_seconds=300)]

@@ -71,8 +71,8 @@ def test_slow_machine_and_replacement_waste_only_their_start():
     assert (time.merged, time.absent, time.waiting) == pytest.approx((0.85, 0, 0.15))
 
 
-def test_machines_are_not_absent_while_the_syncer_alone_writes_the_model():
-    clock = RunClock()
+def test_machines_are_not_absent_while_the_syncer_alone_writes_the_model(tmp_path):
+    clock = RunClock(tmp_path / "clock.json")
     clock.start(0)
     clock.read(10, [learner(0, state="absent")])
     clock.begin_saving()

@@ -437,8 +437,7 @@ class GlobalState:
         self.published[fragment_index].copy_(saved.tensors["published"])
         outer_state = {name: tensor for name, tensor in saved.tensors.items() if name not in ("value", "published")}
         self._outer[fragment_index].load_state_dict(outer_state)
-        self.digests[fragment_index] = saved.digest
-        self.versions[fragment_index], self.merged[fragment_index] = saved.version, dict(saved.merged)
+        self.describe(fragment_index, FragmentInfo(saved.version, saved.digest, dict(saved.merged)))
 
     def replay(
         self, fragment_index: int, difference: Tensor, version: Version, expected: str, updates: Mapping[int, str]

@@ -32,7 +32,7 @@ class RunClock:
     """Runs from the first learner until the model is written, except while the whole run is stopped.
 
     Args:
-        path: The file in which to store the measurement, if any.
+        path: The file in which to store the measurement.
 
     Attributes:
         peak_learners: The largest number of learners that were connected at once.
@@ -40,7 +40,7 @@ class RunClock:
         stopped_seconds: The time from each stop of the whole run until a learner joined again.
     """
 
-    def __init__(self, path: Path | None = None) -> None:
+    def __init__(self, path: Path) -> None:
         self.peak_learners = 0
         self.saving_seconds = 0.0
         self.stopped_seconds = 0.0
@@ -55,7 +55,6 @@ class RunClock:
 
     def resume(self, previous: Status, now: float) -> None:
         """Continue the stored measurement. Releases before 0.10.0 have left it only in the ``previous`` status."""
-        assert self._path is not None
         try:
             stored = msgspec.json.decode(self._path.read_bytes(), type=_Reading)
         except (OSError, msgspec.DecodeError):
@@ -114,8 +113,6 @@ class RunClock:
         return round(self._seconds, 3) or None
 
     def _store(self, *, is_running: bool) -> None:
-        if self._path is None:
-            return
         reading = _Reading(
             seconds=self._seconds,
             stopped_seconds=self.stopped_seconds,
