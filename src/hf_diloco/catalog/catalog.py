@@ -9,9 +9,9 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
 3. A checkpoint is *due* when the global model reaches wanted weights. If the disk has no room for it, merges pause.
 4. Each contest *offers* its best score that has a checkpoint. A model is therefore *released* only when a better one is
    on disk, or when a rollback undoes it. A branch begins without scores.
-5. A better score is *lost* if the run has moved on without its checkpoint, as after a crash, a rollback or a restore, or
-   if its evaluation was given up because the learner lost its connection. It is reported, and neither replaces nor keeps
-   out any model.
+5. A better score is *lost* if the run has moved on without its checkpoint, as after a crash, a rollback or a restore,
+   or if its evaluation was given up because the learner lost its connection. It is reported, and neither replaces nor
+   keeps out any model.
 """
 
 from __future__ import annotations
