@@ -10,6 +10,7 @@ from trainers import Run
 from transformers import TrainerCallback
 
 from hf_diloco.integrations.shared.clipping import GradientClipping
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast
@@ -66,9 +67,10 @@ def test_overflowing_norm_clips_the_gradients_to_zero(tmp_path):
 def test_loop_can_clip_parts_of_the_model_separately():
     accelerator, weights = Accelerator(cpu=True), [torch.zeros(1), torch.zeros(1)]
     learner = SimpleNamespace(schedule=Schedule(num_clipped_together=4))
-    clipping = GradientClipping(accelerator, torch.optim.AdamW(weights), learner)
+    hooks = Hooks()
+    _clipping = GradientClipping(accelerator, torch.optim.AdamW(weights), learner, hooks)
     for weight, norm in zip(weights, (10.0, 1000.0), strict=True):
         weight.grad = torch.tensor([norm])
         assert accelerator.clip_grad_norm_(iter([weight]), max_norm=1.0) == norm
         assert float(weight.grad) == pytest.approx(2)
-    clipping.end()
+    hooks.close()

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from hf_diloco.algorithm.clipping import CombinedClipping
-from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.learner.rank import Rank
 from hf_diloco.learner.weight_decay import normalizes_gradients
 from hf_diloco.protocol.schedule import Schedule
@@ -32,19 +32,14 @@ class GradientClipping:
         accelerator: The script's accelerator, if it has one.
         optimizer: The inner optimizer.
         learner: This rank of the learner, whose schedule has the number of learners.
+        hooks: Closing these restores the script's own clipping.
     """
 
-    def __init__(self, accelerator: Any, optimizer: Any, learner: Rank) -> None:
+    def __init__(self, accelerator: Any, optimizer: Any, learner: Rank, hooks: Hooks) -> None:
         self._learner = learner
         self._parts: dict[int, CombinedClipping] = defaultdict(CombinedClipping)  # by the id of their first parameter
-        self._override = None
         if accelerator is not None and normalizes_gradients(optimizer):
-            self._override = Override(accelerator, "clip_grad_norm_", self._clip)
-
-    def end(self) -> None:
-        """Restore the script's own clipping. Safe to call more than once."""
-        if self._override is not None:
-            self._override.remove()
+            hooks.override(accelerator, "clip_grad_norm_", self._clip)
 
     def _clip(
         self, clip: Callable[..., Any], parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2

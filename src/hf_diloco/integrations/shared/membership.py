@@ -28,6 +28,7 @@ from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
 from hf_diloco.integrations.shared.joined import mark_joined
 from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
+from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.shared.results import Result
 from hf_diloco.integrations.shared.run_date import stop_asking_for_date, use_run_date
@@ -178,8 +179,11 @@ class Membership:
             files=self._files,
             data=self.data,
         )
-        self._clipping = GradientClipping(script.accelerator, self._optimizer, self.learner)
-        self._pruning = refuse_pruning(model)
+        self._hooks = Hooks()
+        # An override refers to its object only weakly.
+        self._clipping = GradientClipping(script.accelerator, self._optimizer, self.learner, self._hooks)
+        if pruning := refuse_pruning(model):
+            self._hooks.callback(pruning.remove)
         self._close = weakref.finalize(self, self.learner.close)
         self._stop_heartbeat = weakref.finalize(self, self.heartbeat.stop)
 
@@ -411,9 +415,7 @@ class Membership:
         self.shutdown.has_ended = True
         self._stop_heartbeat()
         self._counter.detach()
-        self._clipping.end()
-        if self._pruning is not None:
-            self._pruning.remove()
+        self._hooks.close()
         self.data.close()
         self._close()  # runs Leader.close once, now or earlier
         self.preemption.end()
