@@ -432,7 +432,7 @@ class AttachedTraining:
         self._has_trained = False
         self.has_stepped = True
         if self.num_ranks == 1:  # with more, a loop that bypasses the model's hooks also bypasses DDP and FSDP
-            self.member.count_unless_seen(self._batch)
+            self.member.token_counter.count_unless_seen(self._batch)
         loss = self._loss_of_update() if is_update else None
         self._is_unscheduled |= is_update
         if is_update or getattr(session.setup.optimizer, "step_was_skipped", False):

@@ -133,7 +133,7 @@ class Membership:
         if getattr(script.optimizer, "scaler", None) is not None:
             # With fp16, Accelerate calls the `step` that the inner optimizer had when it was prepared.
             undo_after_errors(script.optimizer, self._optimizer)
-        self._counter = TokenCounter(model)
+        self.token_counter = TokenCounter(model)
         self._num_tokens, self._num_tokenless = 0, 0  # in total; consecutive updates without any
         self._ranks = ranks_of_this_learner()
         self._stop_vote = StopVote(self._ranks, self.preemption.requested, Notice.of(plugin).short_step_seconds)
@@ -164,10 +164,10 @@ class Membership:
         self.position = self.learner.position
         self.position.num_script_steps = script.total_steps or 0
         self.position.phases = script.phases
-        self.learner.flush_count = self._counter.flush
+        self.learner.flush_count = self.token_counter.flush
         self.data.attach(model, self.learner, own_epoch)
         if not (parameters.repeats_batch or parameters.splits_sequences):  # parts of different examples may be equal
-            self._counter.on_inputs = self.data.overlap.observe
+            self.token_counter.on_inputs = self.data.overlap.observe
         self._files = ConfigFiles(parameters, self.learner.update_files if isinstance(self.learner, Leader) else None)
         self.shutdown = Shutdown(
             self.learner,
@@ -224,7 +224,7 @@ class Membership:
             self.end()
             raise
         self._schedule.follow(self.position.script_step)
-        self._counter.attach()
+        self.token_counter.attach()
         self._stop_vote.begin_step()
 
     def _watch_rate(self, *, has_resumed: bool) -> None:
@@ -284,10 +284,6 @@ class Membership:
         """Return a ``Result`` for the current parameters, used to decide whether a save may overwrite other files."""
         return Result(self.holds_global, self._joined_at, self.learner.global_step, run_key=self.learner.run_key)
 
-    def count_unless_seen(self, batch: Any) -> None:
-        """Count the tokens of a trained batch if the script has bypassed the model's hooks."""
-        self._counter.count_unless_seen(batch)
-
     def has_peers(self) -> bool:
         """Return whether any other learner has ever joined the run. Must be called on all ranks."""
         return self._ranks.any(isinstance(self.learner, Leader) and self.learner.has_peers)
@@ -324,7 +320,7 @@ class Membership:
             Whether the run has another step for this learner. It has none if ``Position.has_step_left`` is false, if
             the syncer confirms ``Position.expects_end`` or sends ``Stop``, or if no data is left. All ranks agree.
         """
-        count = Count(1, self._counter.skip_step()) if was_skipped else self._counter.end_step(wait=is_last)
+        count = Count(1, self.token_counter.skip_step()) if was_skipped else self.token_counter.end_step(wait=is_last)
         continues = True
         self.parameters.check_frozen()
         self._randomness.update()
@@ -414,7 +410,7 @@ class Membership:
         """Remove the hooks and close the connection to the syncer. Safe to call more than once."""
         self.shutdown.has_ended = True
         self._stop_heartbeat()
-        self._counter.detach()
+        self.token_counter.detach()
         self._hooks.close()
         self.data.close()
         self._close()  # runs Leader.close once, now or earlier

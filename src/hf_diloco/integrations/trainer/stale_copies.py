@@ -57,7 +57,8 @@ class StaleCopies:
         if not self._joined_at or self._has_backup or (event in self._harmless_events and not is_last):
             return
         methods = [getattr(callback, event, None) for callback in self._handler.callbacks]
-        if self._on_any_rank(any(map(is_own_code, methods))):
+        has_own_code = any(map(is_own_code, methods))
+        if any(self._member.data.gather(has_own_code)):
             self._backup.take()
             self._has_backup = True
             self._watched_event = event
@@ -101,9 +102,6 @@ class StaleCopies:
         of_ranks: list[tuple[dict[str, float], set[str]]] = self._member.data.gather((excesses, partly_changed))
         spared = {name for _, names in of_ranks for name in names}
         return sum(excess for of_rank, _ in of_ranks for name, excess in of_rank.items() if name not in spared) > 0
-
-    def _on_any_rank(self, value: bool) -> bool:
-        return any(self._member.data.gather(value))
 
 
 def _sample(shard: Tensor) -> Tensor:
