@@ -49,6 +49,7 @@ def restart(*callbacks, resumed_at=0, num_steps=6, gather=lambda own: [own], mod
     state, control = TrainerState(global_step=40 if resumed_at else 0, max_steps=100), TrainerControl()
     parameters = ModelParameters(model or torch.nn.Linear(1, 1))
     member = SimpleNamespace(parameters=parameters, data=SimpleNamespace(gather=gather))
+    merged = merged or SimpleNamespace(update=lambda: None, rows_without=lambda step: {})
     missed = MissedSteps(handler, member, range(resumed_at, 40), Hooks(), merged)
     handler.on_train_begin(None, state, control)
     Override(handler, "call_event", partial(_call_event, missed))

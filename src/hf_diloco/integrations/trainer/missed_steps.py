@@ -96,12 +96,7 @@ class MissedSteps:
     """Watches the callbacks during the first steps of a process that skips steps. Create it on all ranks."""
 
     def __init__(
-        self,
-        handler: CallbackHandler,
-        member: Membership,
-        skipped: range,
-        hooks: Hooks,
-        merged: MergedSteps | None = None,
+        self, handler: CallbackHandler, member: Membership, skipped: range, hooks: Hooks, merged: MergedSteps
     ) -> None:
         self.is_done = False
         self.handler = handler
@@ -131,8 +126,7 @@ class MissedSteps:
         """Choose the step that each callback sees next."""
         if self.is_done:
             return
-        if self._merged is not None:
-            self._merged.update()
+        self._merged.update()
         # Rank 0 may be the only one to compare the count.
         for of_rank in self._member.data.gather(dict(self._comparisons)):
             for key, comparisons in of_rank.items():
@@ -226,7 +220,7 @@ class MissedSteps:
     def _undoing_edits(self, step: int, event: str) -> AbstractContextManager[None]:
         if step not in self._skipped:
             return nullcontext()
-        kept = self._merged.rows_without(step) if self._merged else {}
+        kept = self._merged.rows_without(step)
         return self._backup.undoing_writes(is_frequent=event == "on_substep_end", kept=kept)
 
     def _watch_train_begin(self, callback: TrainerCallback) -> None:
