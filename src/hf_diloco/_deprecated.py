@@ -105,6 +105,7 @@ MOVED_MODULES: dict[str, list[str]] = {
     "integrations.preprocessors": ["integrations.shared.preprocessors"],
     "integrations.schedules": ["integrations.shared.schedules"],
     "integrations.sentence_model": ["integrations.shared.sentence_model"],
+    "integrations.shared.connection": ["integrations.shared.learner_id"],
     "integrations.trainer_data": ["integrations.trainer.data"],
     "integrations.trainer_hooks": ["integrations.shared.overrides"],
     "integrations.trainer_loss": ["integrations.trainer.loss"],

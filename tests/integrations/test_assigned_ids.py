@@ -16,7 +16,7 @@ from hf_diloco import DiLoCoCallback, DiLoCoPlugin, last_checkpoint, shard_datas
 from hf_diloco.errors import AuthenticationError, ConfigError, JoinError
 from hf_diloco.integrations.loop.attached import detach
 from hf_diloco.integrations.shared import learner_id
-from hf_diloco.integrations.shared.connection import become_learner
+from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.learner import identity
 from hf_diloco.links.port.acceptor import Acceptor
 from hf_diloco.links.port.learner_ids import LearnerIds

@@ -14,7 +14,7 @@ import hf_diloco
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin, Run
 from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.connection import become_learner
+from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.integrations.shared.variables import SETTINGS
 
 pytestmark = pytest.mark.fast

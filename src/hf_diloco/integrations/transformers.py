@@ -12,8 +12,8 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.arguments import plugin_of
-from hf_diloco.integrations.shared.connection import become_learner
 from hf_diloco.integrations.shared.distribution import wants_distribution
+from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.rank_store import is_first_rank
 from hf_diloco.integrations.shared.variables import check_variables

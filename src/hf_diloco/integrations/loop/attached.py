@@ -34,7 +34,7 @@ from hf_diloco.integrations.loop.loaders import (
 from hf_diloco.integrations.loop.models import frozen_for_now, trainable
 from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
-from hf_diloco.integrations.shared.connection import become_learner
+from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.refusals import (

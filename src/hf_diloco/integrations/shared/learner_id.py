@@ -14,6 +14,7 @@ import time
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError, JoinError, OtherRankError
+from hf_diloco.integrations.shared import unattached
 from hf_diloco.integrations.shared.rank_store import FIRST_RANK_SECONDS, RankStore, is_first_rank, num_launched_ranks
 from hf_diloco.learner.identity import Identity, default_state_dir
 from hf_diloco.links.port.inquiry import ask
@@ -29,6 +30,14 @@ _SET_ID = "set HF_DILOCO_LEARNER_ID to a number that no other learner of this ru
 
 # The keys are the syncer's address and the auth token. The newest entry comes last.
 _assigned: dict[tuple[str, str], int] = {}
+
+
+def become_learner(plugin: DiLoCoPlugin) -> None:
+    """Make sure that a plugin with a syncer has a learner id. See `assign_learner_id` for the exceptions."""
+    unattached.watch.end()
+    if plugin.learner_id is None:
+        check_process_group()
+        assign_learner_id(plugin)
 
 
 def assign_learner_id(plugin: DiLoCoPlugin) -> None:
