@@ -192,10 +192,8 @@ class DiLoCoPlugin(_PrivateState):
         split_address(self.syncer)
         if self.learner_id is None:
             _from_integrations("shared.unattached:watch").start()
-        elif self.learner_id < 0:
-            raise ConfigError(Setting("learner_id", self.learner_id), " is out of range; it must be at least 0.")
-        if self.num_shards is not None and self.num_shards < 1:
-            raise ConfigError(Setting("num_shards", self.num_shards), " is out of range; it must be at least 1.")
+        require(self, "learner_id", self.learner_id is None or self.learner_id >= 0, "at least 0")
+        require(self, "num_shards", self.num_shards is None or self.num_shards >= 1, "at least 1")
 
     def attach(
         self,

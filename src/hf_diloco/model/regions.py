@@ -85,8 +85,7 @@ class Region(NamedTuple):
 
 
 def _chunks(spans: Spans, num_chunks: int) -> list[Spans]:
-    queue = SpanQueue()
-    queue.extend(spans)
+    queue = SpanQueue(spans)
     size = -(-len(queue) // num_chunks)
     return [queue.take(size) for _ in range(num_chunks)]
 
