@@ -117,6 +117,11 @@ class _Stage(_BaseExamplesIterable):  # type: ignore[misc]
     def num_shards(self) -> int:
         return 1
 
+    @property
+    def iter_arrow(self) -> Callable[[], Iterator[Any]] | None:
+        """The method that yields Arrow tables, if the input has one."""
+        return self._iter_arrow if self.ex_iterable.iter_arrow else None
+
     def _init_state_dict(self) -> Any:
         self._state_dict = self.ex_iterable._init_state_dict()
         return self._state_dict
@@ -128,11 +133,6 @@ class CountedRows(_Stage):
     def __init__(self, ex_iterable: Any, tally: Tally, meter: RowMeter) -> None:
         super().__init__(ex_iterable, tally)
         self._meter = meter
-
-    @property
-    def iter_arrow(self) -> Callable[[], Iterator[Any]] | None:
-        """The method that yields Arrow tables, if the input has one."""
-        return self._iter_arrow if self.ex_iterable.iter_arrow else None
 
     def __iter__(self) -> Iterator[Any]:
         for row in self.ex_iterable:
@@ -148,6 +148,8 @@ class CountedRows(_Stage):
 class GuardedMap(_Stage):
     """Runs a ``map`` or ``filter`` stage, and leaves out the rows on which its function raises."""
 
+    iter_arrow = None  # Tables would bypass the guard.
+
     def __iter__(self) -> Iterator[Any]:
         stage = copy(self.ex_iterable)
         rows = iter(stage.ex_iterable)
@@ -161,13 +163,9 @@ class GuardedMap(_Stage):
 class GuardedDecoding(_Stage):
     """Runs a stage that decodes images or audio, and leaves out the rows that cannot be decoded."""
 
-    @property
-    def iter_arrow(self) -> Any:
-        """The method that yields Arrow tables, if the stage has one. They hold the bytes, so nothing is decoded."""
-        return self.ex_iterable.iter_arrow
-
     def _iter_arrow(self) -> Any:
-        return self.iter_arrow()
+        """Return the Arrow tables of the stage. They hold the bytes, so nothing is decoded."""
+        return self.ex_iterable.iter_arrow()
 
     def __iter__(self) -> Iterator[Any]:
         stage = copy(self.ex_iterable)
@@ -180,10 +178,6 @@ class _GivenRows(_Stage):
     def __init__(self, ex_iterable: Any, tally: Tally, rows: list[Any]) -> None:
         super().__init__(ex_iterable, tally)
         self._rows = rows
-
-    @property
-    def iter_arrow(self) -> Callable[[], Iterator[Any]] | None:
-        return self._iter_arrow if self.ex_iterable.iter_arrow else None
 
     def __iter__(self) -> Iterator[Any]:
         if self.iter_arrow:
