@@ -106,8 +106,7 @@ class Blame:
         for suspect in quarantine.suspects:
             is_ready = suspect.fault.is_shard or (reader.is_healthy and reader.num_records > suspect.trial_step)
             if (is_ready or is_last) and self._is_most_independent(learner_id, peers, suspect):
-                free = SpanQueue()
-                free.extend(taken.missing(suspect.fault.spans))
+                free = SpanQueue(taken.missing(suspect.fault.spans))
                 if free and (reader.is_healthy or not reader.failed_twice.common(free)):
                     size = max(suspect.fault.batch_size, reader.step_size // _MAX_TRIALS_PER_STEP)
                     return free.take(FILE_SIZE if suspect.fault.is_shard else size)

@@ -136,7 +136,6 @@ class FilePositions(PositionMap):
     def _close_unreadable(self, demand: Demand, base: int) -> Spans:
         """Return the positions of a file that a learner cannot read, and close those that no learner can."""
         catalog = self._catalog
-        rest: Spans = ()
         if catalog.is_listed(base, demand.readers[demand.learner_id].shards):
             rest = catalog.quarantined(base)
         else:
