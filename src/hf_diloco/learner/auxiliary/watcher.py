@@ -9,27 +9,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection
 from itertools import compress
-from typing import Protocol
 
 from torch import Tensor
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
+from hf_diloco.learner.optimizer_state import OptimizerState
 from hf_diloco.model.changes import ChangeDetector
 from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol.learner.auxiliary_budget import is_check_due
-
-
-class SummarySource(Protocol):
-    """Summarizes the inner optimizer."""
-
-    @property
-    def num_bytes(self) -> int:
-        """The size of a summary, or 0 if none should be sent now. Only rank 0 is asked."""
-
-    def start_reading(self) -> Callable[[], Tensor | None]:
-        """Take a snapshot on all ranks without waiting. Rank 0 calls the result once, on any thread."""
 
 
 class AuxiliaryWatcher:
@@ -46,7 +35,7 @@ class AuxiliaryWatcher:
         self,
         parameters: ModelParameters,
         ranks: Ranks,
-        summary: SummarySource | None = None,
+        summary: OptimizerState | None = None,
         sender: AuxiliarySender | None = None,
     ) -> None:
         self._parameters = parameters
