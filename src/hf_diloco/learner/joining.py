@@ -229,13 +229,15 @@ def supply(
         upload.send(*fragment_upload(fragment, values, omitted))
     running = parameters.running()
     for name, tensor in parameters.auxiliary_values():
-        kind = partial(ms.SupplyAuxiliary, is_running=name in running)
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        message = ms.SupplyAuxiliary(name=name, dtype=dtype, shape=tuple(tensor.shape), is_running=name in running)
         if name in omitted:
             rest = tensor.reshape(-1)[omitted[name] :].clone().view(torch.uint8)
-            _send_tensor(upload, partial(kind, is_omitted=True), name, tensor, rest)
+            upload.send(replace(message, is_omitted=True), rest)
+        elif (halves := as_exact_bf16(tensor)) is not None:
+            upload.send(replace(message, is_bf16=True), halves)
         else:
-            halves = as_exact_bf16(tensor)
-            _send_tensor(upload, partial(kind, is_bf16=halves is not None), name, tensor, halves)
+            upload.send(message, tensor.contiguous().view(-1).view(torch.uint8))
     send_files(upload, files)
     upload.send(ms.Supplied(global_step=global_step), _EMPTY)
 
@@ -273,13 +275,6 @@ def send_files(exchange: Exchange | Upload, files: Mapping[str, bytes]) -> None:
     """Send the config and tokenizer files that the syncer exports with the weights."""
     for name, content in files.items():
         exchange.send(ms.SupplyFile(name=name), as_payload(content))
-
-
-def _send_tensor(
-    upload: Upload, kind: Callable[..., ms.Message], name: str, tensor: Tensor, payload: Tensor | None
-) -> None:
-    message = kind(name=name, dtype=str(tensor.dtype).removeprefix("torch."), shape=tuple(tensor.shape))
-    upload.send(message, tensor.contiguous().view(-1).view(torch.uint8) if payload is None else payload)
 
 
 def check_healed(exchange: Exchange, parameters: ModelParameters) -> None:
