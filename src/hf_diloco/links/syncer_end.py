@@ -18,6 +18,7 @@ from hf_diloco.links.peers import Peers
 from hf_diloco.links.port.acceptor import Acceptor
 from hf_diloco.links.port.handshake import listen
 from hf_diloco.links.port.route import join_address
+from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.token import read_token
 from hf_diloco.links.torch_rpc.service import RpcService
 from hf_diloco.links.transports import fall_back, require_rpc
@@ -87,7 +88,7 @@ class NetworkSyncerLinks:
         helper.raise_file_limit()
         self._socket = listen(*self._listen)
         self.address = join_address(self._listen[0], self._socket.getsockname()[1])
-        try:
+        with closing_on_error(self._socket):
             if self.transport != "direct":
                 self._start_rpc()
             if self._rpc is None:
@@ -95,9 +96,6 @@ class NetworkSyncerLinks:
                     self._socket, self._secret, self._certificate, self._status, self._direct.serve
                 )
                 self._acceptor.start()
-        except BaseException:
-            self._socket.close()
-            raise
 
     def _start_rpc(self) -> None:
         files = {"certificate": self._certificate, "status": self._status}

@@ -9,6 +9,7 @@ from typing import Any
 from hf_diloco.errors import MessageError
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
 from hf_diloco.links.port import handshake
+from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.stripe import limit_unsent_bytes, num_streams_for
 from hf_diloco.links.transports import Destination
 
@@ -40,7 +41,7 @@ class Caller:
     def request_admission(self) -> tuple[socket.socket, dict[str, Any]]:
         """Open the control socket and measure the round-trip time. Return the socket and the syncer's reply."""
         control, measured = self._connect(handshake.CONTROL)
-        try:
+        with closing_on_error(control):
             self.round_trip_seconds = self._destination.round_trip_seconds or measured
             request = {**self._destination.identity, "host_key": handshake.host_key()}
             handshake.send_document(control, self._request(request))
@@ -50,21 +51,15 @@ class Caller:
             self.timeout_seconds = min(max(0.1, float(answer["timeout"])), _MAX_TIMEOUT_SECONDS)
             self.token = str(answer.get("token"))
             self._first_hop = control.getpeername()[0]  # data takes the same route, without resolving a name again
-        except BaseException:
-            control.close()
-            raise
         return control, answer
 
     def open_data(self, **request: Any) -> socket.socket:
         """Open a data socket, without waiting for the syncer to confirm it."""
         sock, _ = self._connect(handshake.DATA)
-        try:
+        with closing_on_error(sock):
             handshake.send_document(sock, self._request({"token": self.token, **request}))
             if num_streams_for(self.round_trip_seconds) > 1:
                 limit_unsent_bytes(sock)
-        except BaseException:
-            sock.close()
-            raise
         return sock
 
     def open_stream(self, **request: Any) -> socket.socket:
@@ -73,12 +68,9 @@ class Caller:
         Waiting is necessary because a socket that is rejected after it was added to a `Stripe` would fail all streams.
         """
         sock = self.open_data(**request)
-        try:
+        with closing_on_error(sock):
             if refusal := handshake.receive_document(sock).get("refused"):
                 raise MessageError(str(refusal))
-        except BaseException:
-            sock.close()
-            raise
         return sock
 
     def _request(self, fields: dict[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from hf_diloco import __version__
 from hf_diloco.errors import AuthenticationError, ConfigError, LearnerRefusedError, MessageError
 from hf_diloco.links.port import tls
 from hf_diloco.links.port.route import PROXY_VARIABLE, OnSocket, ProxyConfigError, join_address, open_tcp, proxy_for
+from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.token import Token
 
 # Covers the handshake and the messages. Raise it when the previous release could not take part in a run. The layout
@@ -82,11 +83,8 @@ def connect(host: str, port: int, token: Token, kind: bytes, request: dict[str, 
         MessageError: The server is not a syncer.
     """
     sock, _ = authenticate(host, port, token, kind, timeout)
-    try:
+    with closing_on_error(sock):
         send_document(sock, request)
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from hf_diloco.errors import ConfigError, JoinError
+from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.tls import is_loopback
 
 PROXY_VARIABLE = "HF_DILOCO_PROXY"
@@ -160,14 +161,13 @@ def open_tcp(host: str, port: int, timeout: float, on_socket: OnSocket | None = 
     failure = OSError(f"{host} has no address")
     for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         try:
-            with contextlib.ExitStack() as cleanup:
-                sock = cleanup.enter_context(socket.socket(family, kind, protocol))
+            sock = socket.socket(family, kind, protocol)
+            with closing_on_error(sock):
                 sock.settimeout(timeout)
                 if on_socket:
                     on_socket(sock)
                 began = time.monotonic()
                 sock.connect(address)
-                cleanup.pop_all()
                 return sock, time.monotonic() - began
         except OSError as error:
             failure = error

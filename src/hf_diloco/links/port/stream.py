@@ -178,6 +178,16 @@ def shut_down(sock: socket.socket) -> None:
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
+@contextlib.contextmanager
+def closing_on_error(sock: socket.socket) -> Iterator[None]:
+    """Close a new socket if the block raises, since no caller will receive it."""
+    try:
+        yield
+    except BaseException:
+        sock.close()
+        raise
+
+
 def _close_inherited_sockets() -> None:
     """Close inherited sockets after a fork, so that DataLoader workers do not keep them open if the trainer dies."""
     for sock in list(_open_sockets):

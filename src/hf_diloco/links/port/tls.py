@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import AuthenticationError, MessageError
-from hf_diloco.links.port.stream import StreamError
+from hf_diloco.links.port.stream import StreamError, closing_on_error
 from hf_diloco.links.port.token import fingerprint
 
 MAX_BYTES_PER_KEY = 360 << 30  # AES-GCM may encrypt 2**24.5 records of 16 KiB (RFC 8446, section 5.5)
@@ -100,29 +100,26 @@ def secure(sock: socket.socket, pinned: str, where: str, *, server_name: str = "
     name = None if ":" in server_name else server_name.rstrip(".") or None  # ssl itself omits IPv4 addresses
     secured = _client_context().wrap_socket(sock, server_hostname=name, do_handshake_on_connect=False)
     try:
-        secured.do_handshake()
-        certificate = secured.getpeercert(binary_form=True) or b""
-        if not hmac.compare_digest(fingerprint(certificate), pinned):
-            raise AuthenticationError(
-                f"The certificate of the server at {where} does not match the auth token: it is not this run's syncer, "
-                "or the token is outdated. Check the address (HF_DILOCO_SYNCER) and copy the file `token` from the "
-                "syncer's run directory again (--token-file or HF_DILOCO_TOKEN_FILE). If both are correct, the "
-                "connection is being intercepted, for example by a proxy. If the syncer was just restarted, first "
-                "check its --run-dir and working directory, because a new directory begins a new run."
-            )
+        with closing_on_error(secured):
+            secured.do_handshake()
+            certificate = secured.getpeercert(binary_form=True) or b""
+            if not hmac.compare_digest(fingerprint(certificate), pinned):
+                raise AuthenticationError(
+                    f"The certificate of the server at {where} does not match the auth token: it is not this run's "
+                    "syncer, or the token is outdated. Check the address (HF_DILOCO_SYNCER) and copy the file `token` "
+                    "from the syncer's run directory again (--token-file or HF_DILOCO_TOKEN_FILE). If both are "
+                    "correct, the connection is being intercepted, for example by a proxy. If the syncer was just "
+                    "restarted, first check its --run-dir and working directory, because a new directory begins a new "
+                    "run."
+                )
         return secured
-    except TimeoutError:
-        secured.close()
+    except (TimeoutError, AuthenticationError):
         raise
     except (ConnectionError, ssl.SSLEOFError, ssl.SSLSyscallError, ssl.SSLZeroReturnError) as error:
-        secured.close()
         raise NoAnswerError(
             f"{where} closed the connection during the TLS handshake. Behind a tunnel, the syncer may not be up yet"
         ) from error
     except OSError as error:
-        secured.close()
-        if isinstance(error, AuthenticationError):
-            raise
         raise MessageError(
             f"the TLS handshake with {where} failed ({error.strerror or error}). If the syncer was started with "
             "--no-tls, copy its file `token` again: this auth token requires TLS."
