@@ -40,28 +40,20 @@ def offer(name: str, function: Callable[..., Any], *, is_async: bool = False) ->
 
 def call(to: str, name: str, *args: Any, timeout_seconds: float, is_async: bool = False) -> Future:
     """Call a remote endpoint. ``is_async`` must match how it was registered. A timeout of 0 means no limit."""
-    return rpc.rpc_async(to, _ASYNC_STUBS[name] if is_async else _Stub(name), args=args, timeout=timeout_seconds)
+    return rpc.rpc_async(to, _Stub(name, is_async=is_async), args=args, timeout=timeout_seconds)
 
 
 class _Stub:
     """Placeholder for a remote endpoint, serialized as just its name."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, is_async: bool) -> None:
         self.__name__ = self.__qualname__ = name
         self.endpoint = name
+        if is_async:
+            self._wrapped_async_rpc_function = None  # its presence marks an async endpoint for RPC
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         raise AssertionError("an endpoint of the peer is called through RPC")
-
-
-class _AsyncStubs(dict[str, _Stub]):
-    def __missing__(self, name: str) -> _Stub:
-        stub = self[name] = _Stub(name)
-        stub._wrapped_async_rpc_function = stub  # marks an async endpoint for RPC
-        return stub
-
-
-_ASYNC_STUBS = _AsyncStubs()
 
 
 class _Codec:
