@@ -32,7 +32,7 @@ def pid_of_next_helper():
     used.end()
     loop.stop()
     used.channel.close()
-    return used.pid
+    return used._process.pid
 
 
 def test_link_uses_the_process_that_was_started_first():

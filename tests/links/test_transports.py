@@ -135,7 +135,7 @@ def fork_servers(monkeypatch):
     started = queue.SimpleQueue()
 
     def start(loop, module, _arguments, on_message, on_closed):
-        process = mock.Mock(**{"silent_for.return_value": 0.0, "end.return_value": -signal.SIGKILL})
+        process = mock.Mock(**{"channel.silent_for.return_value": 0.0, "end.return_value": -signal.SIGKILL})
         process.channel.closed = False
         if module == FORK_SERVER:
             process.kill.side_effect = lambda: loop.call_soon(lambda: on_closed(""))
@@ -161,7 +161,7 @@ def test_syncer_refuses_rpc_until_a_new_fork_server_works(stack, fork_servers, m
     if fault == "fails":
         report({"op": "unsupported", "text": "The self-test failed."})
     else:
-        replacement.silent_for.return_value = 1e6
+        replacement.channel.silent_for.return_value = 1e6
         rpc._loop.call_soon(rpc._tick)
     _, report = fork_servers.get(timeout=DEADLINE_SECONDS)
     cause = {"fails": "The self-test failed.", "hangs": "did not start within"}[fault]

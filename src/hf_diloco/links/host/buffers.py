@@ -44,7 +44,7 @@ _F_SEAL_GROW = 4
 class Borrower(Protocol):
     """Interface of a channel that can send shared-memory buffers to another process."""
 
-    def post(self, message: dict[str, Any], *, buffer: Buffer | None = None) -> bool: ...
+    def post(self, message: dict[str, Any], *, buffer: Buffer | None = None) -> None: ...
 
 
 def map_region(fd: int, size: int) -> Tensor:

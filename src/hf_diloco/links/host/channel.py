@@ -134,19 +134,19 @@ class Channel:
         self._lent: dict[int, list[Buffer]] = {}  # regions that the peer has not released, once per message
         self._mapped: dict[int, Tensor] = {}  # the peer's regions
         self.closed = False
-        self.last_received_at = time.monotonic()
+        self._last_received_at = time.monotonic()
         self.frame_bytes = 0  # length of the message that is being handled
         loop.call_soon(self._watch)
 
-    def post(self, message: dict[str, Any], *, fds: Sequence[int] = (), buffer: Buffer | None = None) -> bool:
-        """Send a message without blocking. Return False if the channel is closed.
+    def post(self, message: dict[str, Any], *, fds: Sequence[int] = (), buffer: Buffer | None = None) -> None:
+        """Send a message without blocking. The message is dropped if the channel is closed.
 
         The channel keeps a reference to ``buffer`` until the peer releases it. The file descriptors in ``fds`` are
         duplicated, so the caller can close them afterwards.
         """
         with self._lock:
             if self.closed:
-                return False
+                return
             fds = list(fds)
             if buffer is not None:
                 assert self._pool is not None
@@ -166,7 +166,10 @@ class Channel:
                 self._write()
                 if self._out:
                     self._loop.call_soon(self._watch)
-            return True
+
+    def silent_for(self) -> float:
+        """Return the seconds since the peer last sent anything."""
+        return time.monotonic() - self._last_received_at
 
     def flush(self, seconds: float) -> None:
         """Wait until all posted messages are written to the socket."""
@@ -251,7 +254,7 @@ class Channel:
             return self._broken(f"{type(error).__name__}: {error}")
         if frames is None:
             return self._broken("")
-        self.last_received_at = time.monotonic()
+        self._last_received_at = time.monotonic()
         for frame in frames:
             if self.closed:
                 break

@@ -150,13 +150,6 @@ class Helper:
         self._process, ours = ahead.pop(module) if module in ahead else start(module, arguments)
         self.channel = Channel(ours, loop, lambda message, _payload, _release: on_message(message), on_closed)
 
-    @property
-    def pid(self) -> int:
-        return self._process.pid
-
-    def silent_for(self) -> float:
-        return time.monotonic() - self.channel.last_received_at
-
     def close_if_exited(self) -> None:
         """Close the channel if the process has exited. Must be called from the event loop thread."""
         if self._process.poll() is not None:  # there may be no EOF, since a fork can keep the socket open

@@ -15,7 +15,6 @@ import queue
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -90,7 +89,7 @@ class _Listener:
 
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
-        if time.monotonic() - self._channel.last_received_at > self._timeout:
+        if self._channel.silent_for() > self._timeout:
             logger.warning("The syncer has not responded for %.0f s; closing its port.", self._timeout)
             os._exit(0)
 

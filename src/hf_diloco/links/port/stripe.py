@@ -169,17 +169,16 @@ class Stripe:
     def _has_next_part(self) -> bool:
         return self._num_received in self._arrived and bool(self._arrived[self._num_received].parts)
 
-    def shut_down(self) -> bool:
-        """Shut down all sockets and interrupt blocked calls. Return False if they were already shut down."""
+    def shut_down(self) -> None:
+        """Shut down all sockets and interrupt blocked calls. Idempotent."""
         with self._lock:
             if self._over.is_set():
-                return False
+                return
             self._over.set()
             for condition in (self._has_unsent, self._all_sent, self._has_next, self._has_capacity):
                 condition.notify_all()
             for stream in self._streams:
                 stream.shut_down()
-            return True
 
     def close(self) -> None:
         """Shut down and close all sockets, and join the background threads."""

@@ -153,7 +153,7 @@ class RpcClient:
 
     def _tick(self) -> None:
         self._channel.post({"op": "tick"})
-        if time.monotonic() - self._channel.last_received_at > max(self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS):
+        if self._channel.silent_for() > max(self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS):
             os._exit(0)  # the trainer hangs, and the syncer must notice
 
     def _start_agent(self, port: int, *, is_local: bool) -> None:

@@ -7,7 +7,6 @@ import logging
 import signal
 import socket
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -187,13 +186,11 @@ class RpcDialer:
         with self._changed:
             if client := self._client:
                 client.channel.post({"op": "tick"})
-                if time.monotonic() - client.channel.last_received_at > max(
-                    self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS
-                ):
+                if client.channel.silent_for() > max(self._timeout, SHORTEST_LOCAL_TIMEOUT_SECONDS):
                     self._kill(client, f"the RPC client process has not responded for {self._timeout:g} s")
             if fork_server := self._fork_server:
                 fork_server.close_if_exited()
                 if self._is_ready:
                     fork_server.channel.post({"op": "tick"})
-                    if fork_server.silent_for() > 3 * self._timeout:
+                    if fork_server.channel.silent_for() > 3 * self._timeout:
                         fork_server.kill()

@@ -75,7 +75,7 @@ class RpcServer:
         self._items: deque[tuple[int, int, dict[str, Any]]] = deque()
         self._num_items = 0
         self._outgoing: dict[int, _Outgoing] = {}
-        self._poll: tuple[int, wire.Future] | None = None
+        self._poll: wire.Future | None = None
         self._draining = False
         self._channel = Channel(sock, self._loop, self._on_syncer_message, lambda _reason: os._exit(0), self._pool)
 
@@ -99,7 +99,7 @@ class RpcServer:
         now = time.monotonic()
         if now - self._last_call > stall_seconds(self._timeout):  # the listener notices a silent connection sooner
             self._exit(f"no call from the learner for {stall_seconds(self._timeout):g} s")
-        if now - self._channel.last_received_at > self._timeout:
+        if self._channel.silent_for() > self._timeout:
             self._exit(f"the syncer has not responded for {self._timeout:g} s")
 
     def _exit(self, reason: str) -> None:
@@ -156,16 +156,16 @@ class RpcServer:
             while self._items and self._items[0][0] <= seen:
                 self._items.popleft()
             self._check_drained()
-            if self._poll:
-                self._poll[1].set_result([])  # only one poll may be pending
-            self._poll = (seen, future)
+            if self._poll is not None:
+                self._poll.set_result([])  # only one poll may be pending
+            self._poll = future
             self._answer_poll()
         return future
 
     def _answer_poll(self) -> None:
         if self._poll is None or not self._items:
             return
-        (_, future), self._poll = self._poll, None
+        future, self._poll = self._poll, None
         answer: list[Any] = []
         size = 0
         for number, num_bytes, item in self._items:

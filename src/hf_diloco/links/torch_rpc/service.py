@@ -262,15 +262,16 @@ class RpcService:
         for process in (self._listener, self._fork_server):
             process.channel.post({"op": "tick"})
             process.close_if_exited()
-        if self._listener.silent_for() > self._timeout:
+        if self._listener.channel.silent_for() > self._timeout:
             self._listener.kill()
-        if self._is_ready and self._fork_server.silent_for() > 3 * self._timeout:  # it is silent while it imports torch
+        silent_seconds = self._fork_server.channel.silent_for()
+        if self._is_ready and silent_seconds > 3 * self._timeout:  # it is silent while it imports torch
             self._fork_server.kill()
         is_restarting = self._has_been_ready and not self._is_ready and not self._fork_server.channel.closed
-        if is_restarting and self._fork_server.silent_for() > START_SECONDS:
+        if is_restarting and silent_seconds > START_SECONDS:
             self._fail_fork_server(_START_TIMED_OUT)
         with self._changed:
             for server in list(self._servers.values()):
                 server.channel.post({"op": "tick"})
-                if time.monotonic() - server.channel.last_received_at > self._timeout:
+                if server.channel.silent_for() > self._timeout:
                     self._peers.end(server.peer, f"the RPC server process has not responded for {self._timeout:g} s")
