@@ -5,22 +5,18 @@ from __future__ import annotations
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_directory import RunDirectory
 
-_FILE = "epochs"
-
 
 def stored_epochs(directory: RunDirectory) -> str:
     """Return the stored `--epochs` value, or an empty string if the script determines the training length."""
-    path = directory.path / _FILE
-    return path.read_text(encoding="utf-8").strip() if path.exists() else ""
+    return directory.epochs.read_text(encoding="utf-8").strip() if directory.epochs.exists() else ""
 
 
 def store_epochs(directory: RunDirectory, epochs: str) -> None:
     """Save the `--epochs` value in the run directory. An empty string deletes the stored value."""
-    path = directory.path / _FILE
     if not epochs:
-        path.unlink(missing_ok=True)
+        directory.epochs.unlink(missing_ok=True)
     elif epochs != stored_epochs(directory):
-        write_whole(path, epochs)
+        write_whole(directory.epochs, epochs)
 
 
 def epochs_option(directory: RunDirectory) -> list[str]:

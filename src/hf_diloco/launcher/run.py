@@ -325,13 +325,11 @@ class Run:
         mirror = self._settings.get("mirror")
         if self._resume:
             restore_if_empty(directory, mirror)
-        elif mirror and holds_run(mirror):
+            if not directory.has_run:
+                raise ConfigError(f"{directory.path} has no run to resume. Omit --resume to start a new run.")
+            return directory.settings_of_run(self._settings)
+        if mirror and holds_run(mirror):
             raise ConfigError(f"{mirror} already holds a run. Pass --resume to restore it, or choose another --mirror.")
-        if self._resume and not directory.has_run:
-            raise ConfigError(f"{directory.path} has no run to resume. Omit --resume to start a new run.")
-        if self._resume:
-            settings = directory.settings_of_run(self._settings)
-            return settings
         if directory.has_checkpoints:
             raise ConfigError(
                 f"{directory.path} already holds a run. Pass --resume to continue it, or choose another --run-dir."

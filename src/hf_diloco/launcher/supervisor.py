@@ -68,7 +68,6 @@ class Supervisor(abc.ABC):
         self.learners: list[Worker] = []
         self.learner_ids = list(range(num_learners))  # in the same order; `run` skips the ids of joined machines
         self.num_startable_learners = num_learners  # learners that need not wait for resources
-        self._num_learners = num_learners
         self._grace_seconds = grace_seconds
         self._max_restarts = max_restarts
         self._listen = listen
@@ -121,7 +120,7 @@ class Supervisor(abc.ABC):
         self._stop_channels = [StopChannel() for _ in range(options.get("syncer_shards", 1))]
         try:
             replaceable = learners_that_ended_here(self.directory.status)
-            self.learner_ids = LearnerIds(self.directory.path).reserve(self._num_learners, replaceable)
+            self.learner_ids = LearnerIds(self.directory.path).reserve(len(self.learner_ids), replaceable)
             if address := self._start_syncer(options):
                 for index in range(1, len(self._stop_channels)):
                     log = self.directory.logs / f"shard-{index}.log"
@@ -130,7 +129,7 @@ class Supervisor(abc.ABC):
                             self.start_shard(index, log, address), lambda: self.directory.load_status().merges
                         )
                     )
-                self._start_learners(address, options.get("num_shards", self._num_learners))
+                self._start_learners(address, options.get("num_shards", len(self.learner_ids)))
                 self._watch()
         finally:
             self.stop_all()
@@ -413,10 +412,9 @@ class Supervisor(abc.ABC):
                 "accelerator.prepare, or wrap its training loop in `with DiLoCo(...) as diloco:`."
             )
         for learner_id, code in result.failed_learners.items():
-            lines.append(
-                f"Learner {learner_id} failed: {meaning(code)}. See {self.learners_by_id[learner_id].process.log}"
-            )
-            lines += [f"  {line}" for line in self.learners_by_id[learner_id].explain_failure()]
+            worker = self.learners_by_id[learner_id]
+            lines.append(f"Learner {learner_id} failed: {meaning(code)}. See {worker.process.log}")
+            lines += [f"  {line}" for line in worker.explain_failure()]
         is_as_requested = result.ok or (self._num_stop_requests > 0 and not has_failures)
         style = "green" if result.ok and not warnings else "yellow" if is_as_requested else "red"
         self.reporter.message(
