@@ -128,12 +128,9 @@ def join(
             "pass --token-file before the script."
         )
     gpus = names_of_gpus()
-    if accelerate_config:
-        (launcher,) = plan_launchers(
-            1, [accelerate_config], nproc_per_learner or gpus_per_learner, gpus, gpus_per_learner
-        )
-    else:
-        (launcher,) = plan_launchers(1, [], nproc_per_learner or gpus_per_learner or len(gpus), gpus, gpus_per_learner)
+    config_files = [accelerate_config] if accelerate_config else []
+    num_processes = nproc_per_learner or gpus_per_learner or (None if accelerate_config else len(gpus))
+    (launcher,) = plan_launchers(1, config_files, num_processes, gpus, gpus_per_learner)
     learner = JoinedLearner(
         connection,
         launcher,

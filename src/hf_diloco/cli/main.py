@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import NoReturn
 
 from hf_diloco.errors import ConfigError, DiLoCoError
 
@@ -22,20 +21,14 @@ def main() -> None:
                 from hf_diloco.cli.app import COMMANDS, make_app
 
                 make_app(*(name for name in argv[:1] if name in COMMANDS))()
-    except ConfigError as error:
-        _fail(error, 2)
     except DiLoCoError as error:
-        _fail(error, 1)
+        from rich.console import Console
+
+        Console(stderr=True).print(f"Error: {error}", style="bold red", markup=False, highlight=False, soft_wrap=True)
+        sys.exit(2 if isinstance(error, ConfigError) else 1)
     except BrokenPipeError:  # the reader has exited, as with `| head`; discard the remaining output
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
-
-
-def _fail(error: DiLoCoError, code: int) -> NoReturn:
-    from rich.console import Console
-
-    Console(stderr=True).print(f"Error: {error}", style="bold red", markup=False, highlight=False, soft_wrap=True)
-    sys.exit(code)
 
 
 def __getattr__(name: str) -> object:

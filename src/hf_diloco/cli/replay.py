@@ -87,7 +87,7 @@ def replay(
     directory.claim()
     links = NetworkSyncerLinks("127.0.0.1", 0, directory.read_or_make_token(tls=False))
     learners = _Learners(links, directory, launchers, command, recording)
-    with learners, Progress(console=console) as progress:
+    with contextlib.closing(learners), Progress(console=console) as progress:
         task = progress.add_task("Merges", total=recording.num_merges)
         replayed = Replay(recording, links, learners, lambda: progress.advance(task))
         replayed.run()
@@ -104,7 +104,7 @@ def replay(
 
 
 class _Learners:
-    """Manages the learner processes of a replay, and stops them all on exit."""
+    """Manages the learner processes of a replay, and kills them all when it is closed."""
 
     def __init__(
         self,
@@ -164,9 +164,6 @@ class _Learners:
             while not child.wait(_KILL_SECONDS):
                 console.print(f"{child.name} is still running its script. See {child.log}", markup=False)
 
-    def __enter__(self) -> _Learners:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         for learner_id in self._children:
             self.kill(learner_id)
