@@ -116,9 +116,8 @@ def test_finished_run_keeps_its_last_step_and_state(tmp_path):
     replace(saved, facts=replace(saved.facts, global_step=131)).commit()  # the last merge was at step 129
     assert start_and_stop(run).outer_step == 131
     write_status(run.status, {**run.read_status(), "state": "waiting"})
-    assert _serve(
-        config_of(run), "127.0.0.1", 0, run.read_or_make_token(tls=False), None, run, Mock(), on_loaded=Mock()
-    )
+    config = config_of(run)
+    assert _serve(Syncer(config, FaultyHub(), run), config, run, Mock(), None, extend=False)
     assert run.load_status().state == "finished"
 
 

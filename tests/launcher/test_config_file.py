@@ -19,6 +19,7 @@ from hf_diloco.launcher.commands import plan_launchers
 from hf_diloco.launcher.config_file import job_defaults, learner_settings, read_config_file
 from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
+from hf_diloco.syncer import service
 
 pytestmark = pytest.mark.fast
 
@@ -130,8 +131,8 @@ def test_python_api_reads_diloco_config(write):
 
 def test_syncer_command_reads_diloco_config(write, monkeypatch):
     write(TEXT + "  run_dir: a\n  listen: 127.0.0.1:0\n")
-    config, host, *_ = invoke(monkeypatch, syncer, "_serve", "syncer --accelerate-config job.yaml --outer-lr 0.5")
-    assert (config.sync_every, config.outer_lr, host) == (10, 0.5, "127.0.0.1")
+    config, links, _ = invoke(monkeypatch, service, "Syncer", "syncer --accelerate-config job.yaml --outer-lr 0.5")
+    assert (config.sync_every, config.outer_lr, links.address) == (10, 0.5, "127.0.0.1:0")
 
 
 def test_join_command_reads_diloco_config(write, monkeypatch):

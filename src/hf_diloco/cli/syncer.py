@@ -7,9 +7,9 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
@@ -45,6 +45,9 @@ from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status, as_status, without_live_values, write_status
 from hf_diloco.syncer.history.restore import restore_if_empty
+
+if TYPE_CHECKING:
+    from hf_diloco.syncer.service import Syncer
 
 _REFRESH_SECONDS = 0.5
 _NEW_RUN = "To start a new run, choose another --run-dir."
@@ -127,22 +130,28 @@ def syncer(
             if metrics_port:
                 serve(host, metrics_port, directory.load_status)
             tracking = Tracking(report_to, directory.path) if report_to else None
-            finished = _serve(
+
+            from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
+            from hf_diloco.syncer.service import Syncer
+
+            timeout = config.link_timeout_seconds
+            links = NetworkSyncerLinks(
+                host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
+            )
+            service = Syncer(
                 config,
-                host,
-                port,
-                token,
-                certificate,
+                links,
                 directory,
-                display,
-                tracking,
-                go_back_to,
-                extend,
-                skip_data,
+                go_back_to=go_back_to,
+                may_extend=extend,
+                skip_data=skip_data,
                 epochs=run_epochs,
                 weights=weights,
-                on_loaded=while_loading.close,
             )
+            if run_epochs is not None:
+                store_epochs(directory, str(run_epochs))
+            while_loading.close()
+            finished = _serve(service, config, directory, display, tracking, extend=extend)
     if not finished:
         raise typer.Exit(stopped_exit_code)
 
@@ -159,44 +168,17 @@ def _report_result(directory: RunDirectory, *, is_continued: bool) -> None:
 
 
 def _serve(
+    service: Syncer,
     config: SyncerConfig,
-    host: str,
-    port: int,
-    token: str,
-    certificate: Path | None,
     directory: RunDirectory,
     display: Display,
-    tracking: Tracking | None = None,
-    go_back_to: int | None = None,
-    extend: bool = False,
-    skip_data: bool = False,
+    tracking: Tracking | None,
     *,
-    epochs: float | None = None,
-    weights: str | None = None,
-    on_loaded: Callable[[], None],
+    extend: bool,
 ) -> bool:
     """Run the syncer and export the model. Return whether the run finished."""
-    from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
-    from hf_diloco.syncer.service import Syncer
-    from hf_diloco.syncer.status.builder import refresh_final_status
+    from hf_diloco.syncer.status.builder import refresh_final_status  # loads torch
 
-    timeout = config.link_timeout_seconds
-    links = NetworkSyncerLinks(
-        host, port, token, certificate=certificate, status=directory.status, link_timeout_seconds=timeout
-    )
-    service = Syncer(
-        config,
-        links,
-        directory,
-        go_back_to=go_back_to,
-        may_extend=extend,
-        skip_data=skip_data,
-        epochs=epochs,
-        weights=weights,
-    )
-    if epochs is not None:
-        store_epochs(directory, str(epochs))
-    on_loaded()
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
         for line in selection_lines(directory.load_status(), directory.model):
