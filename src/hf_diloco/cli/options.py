@@ -181,39 +181,25 @@ def with_job_options(command: Command) -> Command:
 def with_transport(command: Command) -> Command:
     """Add the `--transport` option, which sets `HF_DILOCO_TRANSPORT` for this process and its children."""
 
-    def select(transport: str | None) -> None:
+    @functools.wraps(command)
+    def with_selection(transport: str | None, **others: Any) -> None:
         choose_transport(transport)
         if transport:
             os.environ[TRANSPORT_VARIABLE] = transport
+        command(**others)
 
-    return _with_option(command, "transport", Annotated[str | None, job_option("transport")], select)
+    return _with_options(with_selection, {"transport": Annotated[str | None, job_option("transport")]})
 
 
 def with_full_help(command: Command) -> Command:
     """Add the `--help-all` option."""
-    option = typer.Option("--help-all", is_eager=True, callback=show_all_options, help="Show all options and exit.")
-    return _with_option(command, "help_all", Annotated[bool | None, option], lambda _: None)
-
-
-def _with_option(command: Command, name: str, annotation: Any, use: Callable[[Any], None]) -> Command:
-    """Add an option whose value is passed to ``use`` instead of the command."""
 
     @functools.wraps(command)
-    def wrapped(**given: Any) -> None:
-        use(given.pop(name))
-        command(**given)
+    def without_flag(help_all: bool | None, **others: Any) -> None:
+        command(**others)
 
-    own = inspect.signature(command, eval_str=True).parameters.values()
-    flag = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-    return _with_parameters(wrapped, [*own, flag])
-
-
-def _with_parameters(command: Command, parameters: list[inspect.Parameter]) -> Command:
-    """Override a command's signature so that Typer exposes the given parameters."""
-    keywords = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in parameters]
-    command.__signature__ = inspect.Signature(keywords)  # type: ignore[attr-defined]
-    command.__annotations__ = {item.name: item.annotation for item in parameters}
-    return command
+    option = typer.Option("--help-all", is_eager=True, callback=show_all_options, help="Show all options and exit.")
+    return _with_options(without_flag, {"help_all": Annotated[bool | None, option]})
 
 
 def with_flags(config: type, argument: str, panel: str, kind: type | None = None) -> Callable[[Command], Command]:
@@ -248,13 +234,23 @@ def _with_group(command: Command, argument: str, annotations: dict[str, Any], po
         values = {name: given.pop(name) for name in annotations}
         command(**given, **{argument: {name: value for name, value in values.items() if value is not None}})
 
-    own = [item for item in inspect.signature(command, eval_str=True).parameters.values() if item.name != argument]
+    return _with_options(wrapped, annotations, replaced=argument, position=position)
+
+
+def _with_options(
+    command: Command, annotations: dict[str, Any], *, replaced: str | None = None, position: int | None = None
+) -> Command:
+    """Override a command's signature so that Typer exposes more options, and not the parameter ``replaced``."""
+    own = [item for item in inspect.signature(command, eval_str=True).parameters.values() if item.name != replaced]
     flags = [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
         for name, annotation in annotations.items()
     ]
     index = len(own) if position is None else position
-    return _with_parameters(wrapped, [*own[:index], *flags, *own[index:]])
+    parameters = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in (*own[:index], *flags, *own[index:])]
+    command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    command.__annotations__ = {item.name: item.annotation for item in parameters}
+    return command
 
 
 def _option(field: dataclasses.Field[Any], hint: Any, panel: str, starts_learners: bool) -> Any:
