@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -23,7 +24,7 @@ from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.monitoring.status import remember_resume_command
 from hf_diloco.processes.target import NOT_ATTACHABLE
 
-_RAY = "Ray cluster"
+_ray_option = partial(typer.Option, rich_help_panel="Ray cluster")
 
 
 @options.with_resumable_settings
@@ -56,50 +57,32 @@ def launch(
     ] = None,
     backend: Annotated[
         str,
-        typer.Option(
-            metavar="local|ray",
-            help="Run learners on this machine, or on the Ray cluster that it belongs to.",
-            rich_help_panel=_RAY,
+        _ray_option(
+            metavar="local|ray", help="Run learners on this machine, or on the Ray cluster that it belongs to."
         ),
     ] = "local",
     ray_address: Annotated[
         str | None,
-        typer.Option(
-            metavar="HOST:PORT",
-            show_default="RAY_ADDRESS, or detected",
-            help="Address of the Ray head node.",
-            rich_help_panel=_RAY,
-        ),
+        _ray_option(metavar="HOST:PORT", show_default="RAY_ADDRESS, or detected", help="Address of the Ray head node."),
     ] = None,
     nodes_per_learner: Annotated[
         int,
-        typer.Option(metavar="N", min=1, help="Divide each learner's GPUs among N nodes.", rich_help_panel=_RAY),
+        _ray_option(metavar="N", min=1, help="Divide each learner's GPUs among N nodes."),
     ] = 1,
     cpus_per_learner: Annotated[
         int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            show_default="1 per process",
-            help="CPUs to reserve for each learner.",
-            rich_help_panel=_RAY,
-        ),
+        _ray_option(metavar="N", min=1, show_default="1 per process", help="CPUs to reserve for each learner."),
     ] = None,
     wait_for_resources: Annotated[
         bool,
-        typer.Option(
+        _ray_option(
             "--wait-for-resources",
             help="Wait for new nodes if a learner fits on no current ones. Use this with autoscaling.",
-            rich_help_panel=_RAY,
         ),
     ] = False,
     no_upload: Annotated[
         bool,
-        typer.Option(
-            "--no-upload",
-            help="Do not upload the working directory, because the nodes already have it.",
-            rich_help_panel=_RAY,
-        ),
+        _ray_option("--no-upload", help="Do not upload the working directory, because the nodes already have it."),
     ] = False,
     attach: Attach = None,
 ) -> None:
