@@ -230,6 +230,15 @@ def test_stream_for_unknown_connection_is_rejected(stack, transport):
             caller.open_stream(stripe=0, widens=True)
 
 
+@pytest.mark.parametrize(("difference", "age"), [(-1, "an older"), (1, "a newer")])
+def test_syncer_tells_an_older_learner_from_a_newer_one(stack, caplog, difference, age):
+    protocol, port = LINK_PROTOCOL + difference, port_of(listen(stack, "direct"))
+    with socket.create_connection(("127.0.0.1", port), DEADLINE_SECONDS) as sock, sock.makefile("rb") as reply:
+        sock.sendall(b"HFDL" + protocol.to_bytes(2, "big") + b"C\x00")
+        reply.read()
+    assert f"it has {age} hf-diloco (protocol {protocol})" in caplog.text
+
+
 def test_version_mismatch_error_shows_both_versions(stack, caplog):
     port = port_of(listen(stack, "direct"))
     with socket.create_connection(("127.0.0.1", port), DEADLINE_SECONDS) as sock, sock.makefile("rb") as reply:

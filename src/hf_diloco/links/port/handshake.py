@@ -177,8 +177,9 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
     nonce = secrets.token_bytes(_NONCE_BYTES)
     sock.sendall(_ANSWER.pack(_MAGIC, LINK_PROTOCOL, __version__.encode()[:16]) + nonce)
     if protocol != LINK_PROTOCOL:
+        other = "a newer hf-diloco" if protocol > LINK_PROTOCOL else "an older hf-diloco"
         raise IncompatiblePeerError(
-            f"it has {_RELEASE_OF_PROTOCOL.get(protocol, 'a newer hf-diloco')} (protocol {protocol}), but this syncer "
+            f"it has {_RELEASE_OF_PROTOCOL.get(protocol, other)} (protocol {protocol}), but this syncer "
             f"has hf-diloco {__version__} (protocol {LINK_PROTOCOL}). Install the same version on both."
         )
     client_nonce = _receive(sock, _NONCE_BYTES)
