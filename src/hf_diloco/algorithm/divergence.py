@@ -10,8 +10,8 @@ If another diverged model is averaged in while Δ is in transit, the change of t
 to Δ. Otherwise, what both have learned would be added twice, and what both lack would be removed twice.
 
 Two models that were apart for most of their training have learned different features, and their average is worse than
-either until further training has repaired it. A run that is about to end therefore keeps only one of them. The limits
-come from "Outages near the end" in benchmarks/quality/README.md.
+either until further training has repaired it. A run that is about to end therefore keeps only one of them. On small
+Llamas, the average did no harm until the steps apart exceeded both the steps together and a few hundred.
 
 If equal learners return one by one after an outage, the result is the mean of their models, in any order. A model that
 is behind by more steps than the run has left counts less, in proportion to its steps.
