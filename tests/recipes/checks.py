@@ -144,8 +144,8 @@ class Comparison:
         schedules = {recipe: self._rates_by_position(recipe) for recipe in sorted(recipes, key=str)}
         slack = self._tolerance + self._recipe.step_size
         for step in self._merged:
-            # It takes two steps to see how such a loop advances its scheduler.
-            if self._recipe.shape == "by hand" and step in step.attempt.steps[:2]:
+            # It takes a step to see whether such a loop advances its scheduler.
+            if self._recipe.shape == "by hand" and step in step.attempt.steps[:1]:
                 continue
             first, last = self._possible_positions(step)
             schedule = schedules[self._recipe_of_schedule(step)]

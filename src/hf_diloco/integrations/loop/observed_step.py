@@ -16,13 +16,13 @@ class ObservedStep:
     Attributes:
         num_batches: The batches that the loop has trained since its last optimizer step.
         num_by_hand: How many of the accelerator's steps the loop accumulates by its own count, as far as is known.
-        implied_by_hand: The value at which the script's schedulers end with a run by epochs.
+        implied_by_hand: The value at which the script's schedulers end with a run by epochs, or 0 if there is none.
         is_divided: Whether the run chooses the batches of each step, so that their number says nothing about the loop.
     """
 
     def __init__(self, accelerator: Any, member: Membership) -> None:
-        self.num_batches = 0
-        self.num_by_hand = self.implied_by_hand = 1
+        self.num_batches = self.implied_by_hand = 0
+        self.num_by_hand = 1
         self.is_divided = False
         self._accelerator = accelerator
         self._member = member

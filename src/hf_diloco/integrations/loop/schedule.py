@@ -84,14 +84,21 @@ class LoopSchedule:
         self.follow()
         self._counts = self._read_counts()
 
-    def after_update(self) -> None:
-        """Record an optimizer step. Call this between batches."""
+    def after_update(self, implied_by_hand: int = 0) -> None:
+        """Record an optimizer step. Call this between batches. ``ObservedStep`` describes the argument."""
         self.num_updates += 1
         if self.num_updates == 1:
             self._followed = self._stepped_schedulers()
             self.per_step = list(map(ScheduleFollower, self._followed))
-        if self.num_updates > 1 or self._is_trusted:  # `if step % n == 0` makes the first update a short one
+        position = self._member.position
+        if self.num_updates > 1 or self._is_trusted:
             self.follow()
+        elif implied_by_hand or not position.is_by_epochs:
+            # `if step % n == 0` makes the first update a short one, so the observed accumulation may be too small.
+            step = min(position.script_step, position.schedule_step // max(implied_by_hand, 1))
+            if step > position_of(self._followed):
+                for follower in self.per_step:
+                    follower.follow(step)
 
     def _stepped_schedulers(self) -> list[Any]:
         counts = zip(self._schedulers, self._counts, self._read_counts(), strict=True)

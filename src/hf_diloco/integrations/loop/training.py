@@ -265,7 +265,7 @@ class AttachedTraining:
             self._mark_trained()  # by loss.backward()
         self._step()
         if self.is_open and self._is_unscheduled:
-            self._schedule.after_update()
+            self._schedule.after_update(self.session.observed.implied_by_hand)
             self._is_unscheduled = False
             if self._schedule.num_updates <= 2:
                 self.contract.check_schedule()
