@@ -134,7 +134,7 @@ def test_files_of_another_run_are_kept_apart(tmp_path, is_refused, caplog, first
     assert (own / "weights.pt").exists() != is_kept_apart
     assert ("held the files of another run" in caplog.text) == is_kept_apart
     assert (own / "log").read_text() == "second"
-    assert (own / directories.RUN_ID).read_text() == "same"
+    assert directories.run_marker(own).read_text() == "same"
 
 
 def test_trainer_marks_its_directory_when_it_joins(run, monkeypatch):
@@ -144,17 +144,26 @@ def test_trainer_marks_its_directory_when_it_joins(run, monkeypatch):
     run.train(trainer)
     own = Path(trainer.args.output_dir)
     (run_id,) = run.path.rglob("run-id")
-    assert (own / directories.RUN_ID).read_text() == run_id.read_text().strip()
+    assert directories.run_marker(own).read_text() == run_id.read_text().strip()
+
+
+def test_marked_directory_is_still_empty_for_the_script(tmp_path, is_refused):
+    args = arguments(tmp_path)
+    use_learner_directory(args, 0)
+    claim_directory(args, "run")
+    assert contents(tmp_path) == {"learner-0", ".learner-0-run"}
+    assert not is_refused(args)
 
 
 def test_directory_is_marked_only_for_a_script_with_the_check(tmp_path):
-    claim_directory(arguments(tmp_path), "run")
-    assert not contents(tmp_path)
+    use_learner_directory(args := arguments(tmp_path), 0)
+    claim_directory(args, "run")
+    assert contents(tmp_path) == {"learner-0"}
 
 
-@pytest.mark.parametrize("name", ["learner-0/", f"learner-0/{directories.RUN_ID}"])
-def test_empty_directory_is_removed_for_a_script_that_checks_a_plain_path(tmp_path, is_refused, name):
-    arguments(tmp_path, name)
+@pytest.mark.parametrize("names", [["learner-0/"], ["learner-0/", ".learner-0-run"]])
+def test_empty_directory_is_removed_for_a_script_that_checks_a_plain_path(tmp_path, is_refused, names):
+    arguments(tmp_path, *names)
     assert not is_refused(SimpleNamespace(output_dir=tmp_path))
 
 

@@ -22,7 +22,6 @@ REPLAY_OUTPUTS = "HF_DILOCO_REPLAY_OUTPUTS"  # replaces output_dir, so a replay 
 TRAINER_STATE = "trainer_state.json"  # the last file that Trainer writes to a checkpoint
 # This directory holds the best checkpoint if it is another learner's, or if a later process reuses its step number.
 KEPT_BEST = "_best"
-RUN_ID = "_run_id"  # This file names the run that owns a learner's directory, if the script requires an empty one.
 
 # The directories of learners, with their hidden variants, and the best model of `--eval-every`.
 _MADE_BY_LEARNERS = re.compile(r"\.?(learner-\d+.*|best)")
@@ -78,10 +77,17 @@ def is_assigned(directory: Path) -> bool:
     return directory in _assigned
 
 
-def take_hidden(own: Path) -> list[Path]:
-    """Return the entries that were hidden from the script's check. One is still hidden if its name was used again."""
-    aside = _set_aside(own)
-    return [aside / name if (aside / name).exists() else own / name for name in _hidden.pop(own.absolute(), ())]
+def run_marker(own: Path) -> Path:
+    """Return the file that names the run of a learner's directory. It is outside, because scripts list that."""
+    return own.with_name(f".{own.name}-run")
+
+
+def take_hidden(own: Path) -> list[Path] | None:
+    """Return the entries that were hidden from the script's check, or None if the check saw the real directory."""
+    if own.absolute() not in _hidden:
+        return None
+    aside = _set_aside(own)  # An entry is still there if its name was used again.
+    return [aside / name if (aside / name).exists() else own / name for name in _hidden.pop(own.absolute())]
 
 
 def read_state(checkpoint: Path) -> dict[str, Any]:
@@ -143,9 +149,8 @@ def _clear_for_restart(own: Path) -> None:
     arguments = _arguments_with(own.parent) if requires_empty_directory() else []
     with contextlib.suppress(OSError):  # It has files, or another rank was faster.
         if not arguments:
-            if os.listdir(own) == [RUN_ID]:
-                (own / RUN_ID).unlink()
             own.rmdir()
+            run_marker(own).unlink()
             return
         _hidden[own.absolute()] = {path.name for directory in (own, _set_aside(own)) for path in directory.glob("*")}
         own.mkdir(exist_ok=True)

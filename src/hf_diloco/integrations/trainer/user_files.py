@@ -18,7 +18,7 @@ import psutil
 from hf_diloco._deprecated import moved_attributes
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.integrations.shared.results import RECORD, locked, priority
-from hf_diloco.integrations.trainer.directories import KEPT_BEST, RUN_ID, is_assigned, take_hidden
+from hf_diloco.integrations.trainer.directories import KEPT_BEST, is_assigned, run_marker, take_hidden
 from hf_diloco.integrations.trainer.empty_check import requires_empty_directory
 from hf_diloco.links.port.token import is_secret_file
 from hf_diloco.storage.files import link_tree
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}|{KEPT_BEST}|{RUN_ID}")
+PER_LEARNER = re.compile(rf"checkpoint-\d+|runs|wandb|{GONE_BACK}|{KEPT_BEST}")
 _SAVED_WITH_MODEL = re.compile(
     r".*\.(safetensors|index\.json)|tokenizer.*|chat_template.*|trainer_state\.json"
     r"|(pytorch_model.*|adapter_model|training_args)\.bin|((adapter|generation|\w*processor)_)?config\.json"
@@ -95,11 +95,11 @@ def claim_directory(args: TrainingArguments, run_id: str) -> None:
     The run is unknown during that check. Stopping now would be wrong for a script with an option that skips the check.
     """
     own = Path(args.output_dir or ".")
-    hidden = take_hidden(own)
-    if not (args.should_save and requires_empty_directory()):
+    hidden, marker = take_hidden(own), run_marker(own.absolute())
+    if not (args.should_save and is_assigned(own.absolute()) and requires_empty_directory()):
         return
-    is_foreign = own / RUN_ID in hidden and (own / RUN_ID).read_text() not in (run_id, "")
-    paths, best = [path for path in hidden if path.name not in (RUN_ID, GONE_BACK)], own.with_name("best")
+    is_foreign = hidden is not None and marker.exists() and marker.read_text() not in (run_id, "")
+    paths, best = [path for path in hidden or () if path.name != GONE_BACK], marker.with_name("best")
     if is_foreign and (paths or best.is_dir()):
         kept = own / GONE_BACK / f"run.{uuid.uuid4().hex[:8]}"
         kept.mkdir(parents=True)
@@ -110,7 +110,7 @@ def claim_directory(args: TrainingArguments, run_id: str) -> None:
             link_tree(best, kept / best.name)  # Other learners may be using it.
         logger.warning("%s was not empty, but held the files of another run. They are kept in %s.", own, kept)
     with contextlib.suppress(OSError):  # A full disk must not keep the learner from training.
-        (own / RUN_ID).write_text(run_id)
+        marker.write_text(run_id)
 
 
 def result_files(own: Path) -> dict[Path, int]:
