@@ -397,7 +397,7 @@ class Leader(Rank):
         metrics = self._exchange.metrics()
         # Until the first step, the rate is the script's. A script may take the header of a table from these keys.
         if hasattr(self._optimizer, "param_groups") and (rate := largest_rate(self._optimizer)) is not None:
-            return {"diloco/learning_rate": rate, **metrics}
+            metrics.setdefault("diloco/learning_rate", rate)
         return metrics
 
     def catch_up(self) -> bool:
