@@ -556,6 +556,21 @@ def test_logged_evaluation_loss_reaches_the_syncer(run, accelerator):
     assert "loss 0.5000 (the final global model)" in (run.directory.model / "README.md").read_text()
 
 
+def test_loss_of_restored_weights_is_not_taken_for_that_of_the_final_model(run, accelerator):
+    run = run()
+    script = Script(accelerator(run))
+    best = {name: value.clone() for name, value in script.model.state_dict().items()}
+    for epoch in range(NUM_EPOCHS):
+        for batch in script.loader:
+            script.train_on(batch)
+            script.accelerator.log({"eval_loss": 1.0} if epoch == 0 else {})
+    script.model.load_state_dict(best)
+    script.accelerator.log({"eval_loss": 0.5})
+    run.thread.join(DEADLINE_SECONDS)
+    assert not run.thread.is_alive()
+    assert {line["score"]["loss"] for line in run.lines("script_evaluation")} == {1.0}
+
+
 def test_syncer_does_not_wait_for_a_final_loss_after_the_loop_has_ended(run, accelerator):
     run = run()
     script = Script(accelerator(run))

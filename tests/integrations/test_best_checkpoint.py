@@ -1,5 +1,6 @@
 """A script's evaluations and its best checkpoint reach the user, whatever restarts."""
 
+import copy
 import json
 import re
 import shlex
@@ -295,6 +296,21 @@ def test_evaluation_after_the_training_reaches_the_summary_and_the_card(run):
     run.thread.join(DEADLINE_SECONDS)
     for text in (summary(run), (run.directory.model / "README.md").read_text()):
         assert f"loss {loss:.4f} (the final global model)" in text
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_loss_of_other_weights_is_not_taken_for_that_of_the_final_model(run, is_replaced):
+    run = run()
+    trainer = run.trainer(0, do_eval=True)
+    run.thread.start()
+    trainer.train()
+    if is_replaced:
+        trainer.model = trainer.model_wrapped = copy.deepcopy(trainer.model)
+    trainer.model.load_state_dict({name: value / 2 for name, value in trainer.model.state_dict().items()})
+    trainer.evaluate()
+    run.thread.join(DEADLINE_SECONDS)
+    assert not run.thread.is_alive()
+    assert run.directory.load_status().script_results.latest is None
 
 
 def test_syncer_ends_although_a_script_never_takes_its_last_evaluation(run, monkeypatch):

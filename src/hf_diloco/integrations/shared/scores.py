@@ -9,6 +9,7 @@ from typing import Any
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.position import run_position
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.reporting_link import ReportingLink
 from hf_diloco.protocol.messages import EvaluatedModel, Score, ScriptEvaluated, WeightsId
 
 _LOGGED_LOSSES = ("eval_loss", "eval/loss", "val_loss", "val/loss")
@@ -46,6 +47,29 @@ def current_weights(member: Membership, *, is_swapped: bool) -> WeightsId:
     return WeightsId(member.learner.global_step, incarnation=member.learner.reports.incarnation)
 
 
+class FinalLoss:
+    """Reports the loss of the run's final model, unless the script has loaded other weights since the run ended."""
+
+    def __init__(self, member: Membership, reports: ReportingLink) -> None:
+        self._reports = reports
+        self._score = current_score(member, None)
+        self._parameters = member.parameters
+        self._checksums = member.learner.checksums
+
+    def begin(self, *, is_same_model: bool = True) -> bool:
+        """Tell the syncer whether the loss will follow, and return that."""
+        is_unchanged = is_same_model and self._parameters.checksums() == self._checksums
+        if is_unchanged:
+            self._reports.begin_last_evaluation()
+        else:
+            self._reports.end()
+        return is_unchanged
+
+    def report(self, loss: Any) -> None:
+        """Send the loss, after which the connection closes."""
+        self._reports.report(ScriptEvaluated(latest=self._score._replace(loss=finite(loss))))
+
+
 def report_logged_loss(member: Membership, values: Mapping[str, Any]) -> None:
     """Report the held-out loss among the values that a loop passes to ``accelerator.log``, if there is one."""
     name = next((name for name in _LOGGED_LOSSES if name in values), None)
@@ -54,8 +78,9 @@ def report_logged_loss(member: Membership, values: Mapping[str, Any]) -> None:
     reports = member.learner.reports
     if not member.has_ended:
         reports.await_final_loss(member)
-    if not member.has_ended or (member.holds_global and reports.expects_last_evaluation):
         reports.report(ScriptEvaluated(latest=current_score(member, values[name])))
+    elif member.holds_global and reports.expects_last_evaluation and (final := FinalLoss(member, reports)).begin():
+        final.report(values[name])
 
 
 def end_reports(member: Membership) -> None:

@@ -23,13 +23,12 @@ from transformers.trainer_utils import IntervalStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import temporarily
-from hf_diloco.integrations.shared.scores import current_score, current_weights, finite
+from hf_diloco.integrations.shared.scores import FinalLoss, current_score, current_weights, finite
 from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint, keeps_best, with_metric
 from hf_diloco.integrations.trainer.checkpoints import keep_best
 from hf_diloco.integrations.trainer.directories import read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
-from hf_diloco.learner.reporting_link import ReportingLink
 from hf_diloco.protocol.messages import EvaluationBegins, Score, ScriptEvaluated
 
 OF_GLOBAL_MODEL = "eval_of_global_model"  # in evaluation logs
@@ -58,7 +57,7 @@ class Evaluations:
         self.last_saved: tuple[int, float | None] = -1, None  # the step and best metric of the last checkpoint
         self._best = BestCheckpoint(trainer)
         self._latest: Score | None = None
-        self._final: tuple[ReportingLink, Score] | None = None  # The script has yet to evaluate the final model.
+        self._final: tuple[FinalLoss, int] | None = None  # with the id of the model, until the script evaluates
         # Trainer's step and best metric when it took that evaluation.
         self._before_latest: tuple[int, float | None] = -1, None
 
@@ -89,7 +88,7 @@ class Evaluations:
         if self._trainer.args.load_best_model_at_end:
             self._best.warn_of_better_model(member)
         if isinstance(member.learner, Leader) and member.learner.reports.outlives_learner and member.holds_global:
-            self._final = member.learner.reports, current_score(member, None)
+            self._final = FinalLoss(member, member.learner.reports), id(self._trainer.model)
 
     @property
     def best_score(self) -> float | None:
@@ -205,17 +204,20 @@ class Evaluations:
         is_nested = self.is_running  # with several evaluation sets, Trainer calls itself
         # A callback may evaluate on other data, such as the training set.
         has_other_data = bool(args) or kwargs.get("eval_dataset") is not None
-        if self._final and not has_other_data:
-            self._final[0].begin_last_evaluation()
+        final = None if is_nested or has_other_data else self._begin_final_loss()
         with temporarily(self, "is_running", True):
             metrics = original(*args, **kwargs)
         if self._on_metrics and not (is_nested or has_other_data):
             self._on_metrics(metrics or {})
-        elif self._final and not (is_nested or has_other_data):
-            (reports, score), self._final = self._final, None
-            loss = self._mean_loss(metrics or {}, kwargs.get("metric_key_prefix", "eval"))
-            reports.report(ScriptEvaluated(latest=score._replace(loss=loss)))
+        elif final:
+            final.report(self._mean_loss(metrics or {}, kwargs.get("metric_key_prefix", "eval")))
         return metrics
+
+    def _begin_final_loss(self) -> FinalLoss | None:
+        if self._final is None:
+            return None
+        (final, model_id), self._final = self._final, None
+        return final if final.begin(is_same_model=id(self._trainer.model) == model_id) else None
 
     def save_checkpoint(self, save: Callable[[], None]) -> None:
         """Save a checkpoint, unless it would overwrite the best checkpoint with a worse model from the same step."""
