@@ -58,10 +58,10 @@ def test_interrupted_command_resumes_and_cells_share_a_baseline(grid):
     grid.losses["eighth-home", 1] = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
         grid.run("--cells eighth eighth-home --seeds 1 2")
-    assert grid.trained == [("baseline", 1), ("eighth", 1), ("eighth-home", 1)]
+    assert grid.trained == [("eighth", 1), ("baseline", 1), ("eighth-home", 1)]
     grid.losses.clear()
     grid.run("--cells eighth eighth-home --seeds 1 2")
-    assert grid.trained == [("eighth-home", 1), ("baseline", 2), ("eighth", 2), ("eighth-home", 2)]
+    assert grid.trained == [("eighth-home", 1), ("eighth", 2), ("baseline", 2), ("eighth-home", 2)]
 
 
 def test_another_rule_reuses_the_baseline_unless_the_base_model_differs(grid):
@@ -70,7 +70,7 @@ def test_another_rule_reuses_the_baseline_unless_the_base_model_differs(grid):
     assert grid.trained == [("sft-low", 1)]
     grid.base = "second"
     grid.run("--cells sft-low --seeds 1 --rule third")
-    assert grid.trained == [("baseline", 1), ("sft-low", 1)]
+    assert grid.trained == [("sft-low", 1), ("baseline", 1)]
 
 
 def test_changed_cell_is_measured_again(grid, monkeypatch):
