@@ -272,7 +272,7 @@ def test_metrics_have_the_same_keys_from_the_start(start):
     loop.train(3, at=lambda loop: seen.append(loop.diloco.metrics()))
     seen.append(loop.diloco.metrics())
     assert [list(metrics) for metrics in seen] == [list(seen[-1])] * 4
-    assert "diloco/learning_rate" in seen[0]
+    assert list(seen[0]).index("diloco/learning_rate") == 7  # as in release 0.13
 
 
 def test_iterator_that_is_open_at_exit_is_closed_without_its_module(monkeypatch):

@@ -314,10 +314,12 @@ class Exchange:
             work = self.state.saved_work()
             return work, self.data.cursor.saved(work.trained.steps) if self.data else None
 
-    def metrics(self) -> dict[str, float]:
+    def metrics(self, default_rate: float | None = None) -> dict[str, float]:
         """Return the metrics from :meth:`LearnerState.metrics`, plus the number of payload bytes sent and received."""
         with self._changed:
             metrics = self.state.metrics()
+        if default_rate is not None:
+            metrics.setdefault("diloco/learning_rate", default_rate)
         return {**metrics, "diloco/bytes_sent": self._bytes_sent, "diloco/bytes_received": self._bytes_received}
 
     def send(self, message: ms.Message, payload: Tensor | None = None) -> None:

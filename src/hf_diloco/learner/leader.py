@@ -394,11 +394,9 @@ class Leader(Rank):
     @uncompiled
     def metrics(self) -> dict[str, float]:
         """Return the learner's metrics; see :meth:`hf_diloco.learner.exchange.Exchange.metrics`."""
-        metrics = self._exchange.metrics()
         # Until the first step, the rate is the script's. A script may take the header of a table from these keys.
-        if hasattr(self._optimizer, "param_groups") and (rate := largest_rate(self._optimizer)) is not None:
-            metrics.setdefault("diloco/learning_rate", rate)
-        return metrics
+        script_rate = largest_rate(self._optimizer) if hasattr(self._optimizer, "param_groups") else None
+        return self._exchange.metrics(script_rate)
 
     def catch_up(self) -> bool:
         """Adopt the progress that the syncer has announced since the last step, and return whether there was any.
