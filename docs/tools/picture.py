@@ -18,16 +18,16 @@ from race import parse_options, race, stored_run  # noqa: E402
 from race_results import Result  # noqa: E402
 from race_scenario import FAST, SLOW, VERY_SLOW  # noqa: E402
 from runner.cells import CELLS  # noqa: E402
-from runner.published import ALONE, LONG_FLEETS, RATE_CURVES, fresh_records, record_of  # noqa: E402
-from runner.records import Measures  # noqa: E402
+from runner.published import ALONE, LONG_FLEETS, RATE_CURVES, fresh_records, record_of, single_machines  # noqa: E402
 
 TITLES = {FAST: "Unlimited links", SLOW: "100 Mbit/s, 50 ms", VERY_SLOW: "1 Mbit/s, 50 ms, no kills"}
 # These colors are readable on light and dark pages.
 TEXT_COLOR, KILL_COLOR = "#768390", "#ef4444"
 COLORS = {"DDP": "#768390", "torchft, every step": "#8b5cf6", "torchft, DiLoCo": "#f59e0b", "hf-diloco": "#14b8a6"}
 CURVE_COLORS = ("#768390", "#14b8a6", "#f59e0b")  # for one machine, and then the fleets
+LONG_STYLES = ((":", "#768390"), ("-", "#768390"), ("-", "#14b8a6"), ("-", "#f59e0b"), ("-", "#8b5cf6"))
 MAX_PERCENT = 105
-SHOWN_LOSSES = (3.1, 4.0)  # The first losses are left out, so that the final ones can be told apart.
+SHOWN_LOSSES = (3.2, 4.0)  # The first losses are left out, so that the final ones can be told apart.
 
 
 def retained_work(result: Result) -> list[list[float]]:
@@ -71,32 +71,17 @@ def draw_race(results: list[Result]) -> plt.Figure:
     return figure
 
 
-def draw_equal_loss(axis: plt.Axes, fleet: Measures, alone: Measures, color: str, offset: int) -> None:
-    """Connect the end of a fleet's run with the point at which one machine has the same loss, or else ends."""
-    loss = fleet.loss
-    hours, hours_alone = fleet.seconds / 3600, alone.seconds_until(loss) / 3600
-    style = ":o" if loss >= alone.loss else ":"
-    axis.plot([hours, hours_alone], [loss, loss], style, markevery=[-1], markersize=5, fillstyle="none", color=color)
-    text = f"{'same' if loss >= alone.loss else 'lower'} loss, {hours_alone / hours:.1f} times as fast"
-    middle = (2 * hours + hours_alone) / 3, loss
-    axis.annotate(text, middle, xytext=(0, offset), textcoords="offset points", ha="center", color=color, fontsize=9)
-
-
 def draw_curves() -> plt.Figure:
     """Return a figure with the held-out loss of the long runs. A dot marks the saved model."""
     figure, axis = plt.subplots(figsize=(7.5, 4), layout="constrained")
-    alone = record_of("pythia-home").baseline
-    runs = {ALONE: alone} | {name: record_of(cell).measures for cell, name in LONG_FLEETS.items()}
-    lowest_loss = min(run.loss for run in runs.values())
-    for (name, run), color in zip(runs.items(), CURVE_COLORS, strict=True):
+    runs = single_machines() | {name: record_of(cell).measures for cell, name in LONG_FLEETS.items()}
+    for (name, run), (style, color) in zip(runs.items(), LONG_STYLES, strict=True):
         seconds, losses = zip(*run.curve, (run.seconds, run.loss), strict=True)
         hours = [one / 3600 for one in seconds]
         label = f"{name}: {run.loss:.3f}"
         if run.num_failures:
             label += f" ({run.num_failures} crashes)"
-        axis.plot(hours, losses, "-o", markevery=[-1], markersize=5, color=color, label=label)
-        if run is not alone:
-            draw_equal_loss(axis, run, alone, color, offset=-11 if run.loss == lowest_loss else 4)
+        axis.plot(hours, losses, f"{style}o", markevery=[-1], markersize=5, color=color, label=label)
     axis.set_title("Pre-training 1.5 M parameters, with the step and transfer times of 1 B", fontsize=11)
     axis.set(xlim=(0, None), ylim=SHOWN_LOSSES, xlabel="Simulated hours", ylabel="Held-out loss (lower is better)")
     axis.spines[["top", "right"]].set_visible(False)

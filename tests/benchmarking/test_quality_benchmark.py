@@ -1,5 +1,6 @@
 """Tests that the quality benchmark is fair and that docs/quality.md matches its recorded results."""
 
+import html
 import importlib
 import json
 import math
@@ -59,17 +60,17 @@ def test_docs_match_the_recorded_results(load):
         assert shown == {name: f"{table}\n" for name, table in tables.items()}
 
 
-def test_readme_and_its_picture_show_the_three_long_runs(load):
+def test_readme_compares_the_long_runs_with_the_better_single_machine(load):
     published = load("runner.published")
+    controls = published.single_machines()
+    for label, alone in controls.items():
+        assert f"{label}: {alone.loss:.3f}" in html.unescape(read("docs/long-run.svg"))
+    best = min(controls.values(), key=lambda alone: alone.loss)
     for cell, label in published.LONG_FLEETS.items():
-        record = published.record_of(cell)
-        fleet, alone, change = record.measures, record.baseline, 100 * record.change
-        assert f"{published.ALONE}: {alone.loss:.3f}" in read("docs/long-run.svg")
+        fleet = published.record_of(cell).measures
+        change, speedup = 100 * (fleet.loss / best.loss - 1), best.seconds_until(fleet.loss) / fleet.seconds
         assert f"{label}: {fleet.loss:.3f}" in read("docs/long-run.svg")
-        assert f"{abs(change):.1f} % {'higher' if change > 0 else 'lower'}" in read("README.md")
-        speedup = alone.seconds_until(fleet.loss) / fleet.seconds
-        assert f"{'at most ' if change > 0 else ''}{speedup:.1f} times as fast" in read("README.md")
-        assert f"{speedup:.1f} times as fast" in read("docs/long-run.svg")
+        assert f"| {abs(change):.1f} % {'higher' if change > 0 else 'lower'} | {speedup:.1f} |" in read("README.md")
 
 
 def test_readme_gives_the_fleets_and_the_worst_result_of_the_grid(load):

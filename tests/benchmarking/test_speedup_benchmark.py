@@ -40,17 +40,16 @@ def test_plan_shows_the_range_of_the_stored_results(load):
             of_tiny[row_of_plan(row.job, record.outcome)].append(round(efficiency, 2))
 
     of_larger = {row: [] for row in MEASURED_EFFICIENCIES}
-    for record in map(published.record_of, [*published.LONG_FLEETS, "larger-home"]):
+    for record in [*map(published.long_record, published.LONG_FLEETS), published.record_of("larger-home")]:
         efficiency = record.baseline.seconds_until(record.measures.loss) / record.measures.machine_seconds
         of_larger[row_of_plan(load("runner.cells").CELLS[record.cell].run, record.measures)].append(
             round(efficiency, 2)
         )
 
-    measured = tuple(
-        row._replace(lowest=min(of_tiny[row] + of_larger[row]), highest=max(of_larger[row] or of_tiny[row]))
-        for row in MEASURED_EFFICIENCIES
-    )
-    assert measured == MEASURED_EFFICIENCIES
+    for row in MEASURED_EFFICIENCIES:
+        lowest = min(of_tiny[row] + of_larger[row])
+        highest = max([one for one in of_larger[row] if one > lowest] or of_tiny[row])
+        assert (lowest, highest) == (row.lowest, row.highest)
 
 
 def test_stamp_follows_imported_code_but_not_its_comments(load, tmp_path_factory):

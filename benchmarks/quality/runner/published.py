@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from dataclasses import replace
 from pathlib import Path
 
 from workloads.tasks import TASKS
@@ -17,9 +18,14 @@ PAGE = Path(__file__).parents[3] / "docs" / "quality.md"
 GUIDE = Path(__file__).parents[1] / "README.md"
 RULE, PREVIOUS_RULE = "0.14.0/5", "0.13.0/4"
 FRESH_SEEDS = (201, 202, 203)
+LONG_SEED = 301  # The group "pythia" has only this one, on which nothing was tuned.
 LARGER_SEED = 101  # The group "larger" has only this one, on which release 0.12.0 was tuned.
-ALONE = "One machine"
-LONG_FLEETS = {"pythia-spot": "Four spot machines, 200 Mbit/s", "pythia-home": "Four homes, 20/100 Mbit/s"}
+ALONE, CONTROL = "One machine", "One machine with the fleets' β₂"
+LONG_FLEETS = {
+    "pythia-spot": "Four spot machines, 200 Mbit/s",
+    "pythia-home": "Four homes, 20/100 Mbit/s",
+    "pythia-16": "Sixteen machines, 10 Gbit/s",
+}
 PRETRAINING = {
     "best": "The best rate",
     "best-8": "The best rate, 8 machines",
@@ -62,9 +68,21 @@ RATE_CURVES = {
 
 
 def record_of(cell: str) -> Record:
-    """Return the run of a long cell, which has only one seed. These runs are from the previous release."""
-    (record,) = newest(Results(RESULTS), cell, PREVIOUS_RULE, [*FRESH_SEEDS, LARGER_SEED])
+    """Return the run of a long cell, which has only one seed. The largest model is from the previous release."""
+    rule = PREVIOUS_RULE if cell == "larger-home" else RULE
+    (record,) = newest(Results(RESULTS), cell, rule, [LONG_SEED, LARGER_SEED])
     return record
+
+
+def single_machines() -> dict[str, Measures]:
+    """Return the long run's two controls by their labels."""
+    record = record_of("pythia-control")
+    return {ALONE: record.baseline, CONTROL: record.measures}
+
+
+def long_record(cell: str) -> Record:
+    """Return the long run of a fleet, with the better of the two controls as its baseline."""
+    return replace(record_of(cell), baseline=min(single_machines().values(), key=lambda one: one.loss))
 
 
 def fresh_records(cell: str) -> list[Record]:
@@ -79,14 +97,14 @@ def mean_change(cell: str) -> float:
 def tables() -> dict[Path, dict[str, str]]:
     """Return the tables of each page, as Markdown."""
     of_manual = {
-        "long_run": _fleet_table(LONG_FLEETS),
+        "long_run": _long_run_table(),
         "pretraining": _change_table(PRETRAINING),
         "syncers": _change_table(SYNCERS),
         "post_training": markdown(list(map(_post_training_row, POST_TRAINING))),
         "short": _change_table(SHORT),
         "algorithms": _change_table(ALGORITHMS),
     }
-    all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, LARGER_SEED])
+    all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, LONG_SEED, LARGER_SEED])
     return {PAGE: of_manual, GUIDE: {"cells": all_cells}}
 
 
@@ -120,9 +138,9 @@ def _post_training_row(cell: str) -> dict[str, str]:
     }
 
 
-def _fleet_table(labels: dict[str, str]) -> str:
-    """Compare fleets that have the same recipe with one machine."""
-    fleets = {label: record_of(cell) for cell, label in labels.items()}
+def _long_run_table() -> str:
+    """Compare the fleets with the better single machine."""
+    fleets = {label: long_record(cell) for cell, label in LONG_FLEETS.items()}
     rows = [
         _cells(label, record.measures)
         | {
@@ -133,8 +151,8 @@ def _fleet_table(labels: dict[str, str]) -> str:
         }
         for label, record in fleets.items()
     ]
-    alone = next(iter(fleets.values())).baseline
-    return markdown([dict.fromkeys(rows[0], "") | _cells(ALONE, alone), *rows])
+    controls = [dict.fromkeys(rows[0], "") | _cells(label, one) for label, one in single_machines().items()]
+    return markdown([*controls, *rows])
 
 
 def _cells(label: str, measures: Measures) -> dict[str, str]:

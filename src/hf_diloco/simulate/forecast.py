@@ -29,15 +29,15 @@ class Efficiencies(NamedTuple):
     max_learners: int
     min_merges: int  # of each fragment
     lowest: float  # of all these runs
-    highest: float  # of the grid's runs among them, which are the most like a user's
+    highest: float  # of the grid's runs among them, which are the most like a user's, unless those are the lowest
 
 
 # A job belongs to the first row that admits it. The runs are those of speedup.py and of the grid's long cells in
 # benchmarks/quality, with which tests/benchmarking/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
-    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.98),
+    Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.94),
     Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.84),
-    Efficiencies(max_learners=16, min_merges=45, lowest=0.44, highest=0.71),
+    Efficiencies(max_learners=16, min_merges=45, lowest=0.38, highest=0.71),
 )
 
 
