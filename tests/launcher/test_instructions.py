@@ -15,7 +15,7 @@ pytestmark = pytest.mark.fast
 
 def test_loopback_hosts_are_detected():
     assert all(is_loopback(host) for host in ("127.0.0.1", "127.0.0.2", "::1", "localhost"))
-    assert not any(is_loopback(host) for host in ("0.0.0.0", "10.0.0.1", "::", "host.example"))
+    assert not any(is_loopback(host) for host in ("0.0.0.0", "10.0.0.1", "::", "host.example", "127.example"))
 
 
 def test_command_can_be_pasted_and_hides_the_token(tmp_path):

@@ -31,10 +31,11 @@ from hf_diloco.core.factories import factory_names
 from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.epochs import store_epochs
-from hf_diloco.launcher.instructions import advertised_address, is_loopback, join_instructions, own_command
+from hf_diloco.launcher.instructions import advertised_address, join_instructions, own_command
 from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
 from hf_diloco.links.port.starting import StartingPort
+from hf_diloco.links.port.tls import is_loopback
 from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter

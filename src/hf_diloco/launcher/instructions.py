@@ -16,6 +16,7 @@ from hf_diloco.launcher.commands import shard_arguments
 from hf_diloco.launcher.epochs import epochs_option, stored_epochs
 from hf_diloco.launcher.learner import as_variables
 from hf_diloco.links.port.route import join_address
+from hf_diloco.links.port.tls import is_loopback
 from hf_diloco.storage.run_directory import RunDirectory
 
 TOKEN_COPY = "hf-diloco-token"
@@ -99,11 +100,6 @@ def dial_address(address: str, own_host: str | None = None) -> str:
     host, port = split_address(address)
     loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host)
     return join_address(own_host or loopback, port) if loopback else address
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether `host` is reachable from this machine only."""
-    return host in ("localhost", "::1") or host.startswith("127.")
 
 
 def _own_addresses() -> list[str]:

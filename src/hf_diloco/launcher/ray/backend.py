@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from hf_diloco.config import split_address
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.backend import LaunchPlan
-from hf_diloco.launcher.instructions import is_loopback
 from hf_diloco.launcher.ray.options import RayOptions
 from hf_diloco.launcher.supervisor import Supervisor
+from hf_diloco.links.port.tls import is_loopback
 from hf_diloco.storage.run_directory import RunDirectory
 
 
