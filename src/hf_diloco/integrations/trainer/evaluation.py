@@ -57,7 +57,7 @@ class Evaluations:
         self.last_saved: tuple[int, float | None] = -1, None  # the step and best metric of the last checkpoint
         self._best = BestCheckpoint(trainer)
         self._latest: Score | None = None
-        self._final: tuple[FinalLoss, int] | None = None  # with the id of the model, until the script evaluates
+        self._final: tuple[FinalLoss, weakref.ref[Any]] | None = None  # with its model, until the script evaluates
         # Trainer's step and best metric when it took that evaluation.
         self._before_latest: tuple[int, float | None] = -1, None
 
@@ -88,7 +88,7 @@ class Evaluations:
         if self._trainer.args.load_best_model_at_end:
             self._best.warn_of_better_model(member)
         if isinstance(member.learner, Leader) and member.learner.reports.outlives_learner and member.holds_global:
-            self._final = FinalLoss(member, member.learner.reports), id(self._trainer.model)
+            self._final = FinalLoss(member, member.learner.reports), weakref.ref(self._trainer.model)
 
     @property
     def best_score(self) -> float | None:
@@ -216,8 +216,8 @@ class Evaluations:
     def _begin_final_loss(self) -> FinalLoss | None:
         if self._final is None:
             return None
-        (final, model_id), self._final = self._final, None
-        return final if final.begin(is_same_model=id(self._trainer.model) == model_id) else None
+        (final, model), self._final = self._final, None
+        return final if final.begin(is_same_model=self._trainer.model is model()) else None
 
     def save_checkpoint(self, save: Callable[[], None]) -> None:
         """Save a checkpoint, unless it would overwrite the best checkpoint with a worse model from the same step."""
