@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import cached_property
 from typing import Any
 
 import torch
@@ -17,14 +16,13 @@ class Snapshot:
 
     def __init__(self, finish: Callable[[], Tensor]) -> None:
         self._finish = finish
+        self._values: Tensor | None = None
 
     def result(self) -> Tensor:
         """Wait for the copy to finish and return the tensor. Must not be called from several threads at once."""
+        if self._values is None:
+            self._values = self._finish()
         return self._values
-
-    @cached_property
-    def _values(self) -> Tensor:
-        return self._finish()
 
 
 class Snapshots:
