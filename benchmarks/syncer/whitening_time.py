@@ -40,9 +40,9 @@ class RecordingPool(Pool):
     def map(self, function: Callable, items: Sequence) -> Iterator:
         self.stages.append([])
         for item in items:
-            started = time.perf_counter()
+            started = time.thread_time()
             result = function(item)
-            self.stages[-1].append(time.perf_counter() - started)
+            self.stages[-1].append(time.thread_time() - started)
             yield result
 
     def saved_seconds(self) -> float:
@@ -66,6 +66,8 @@ def llama_layer(width: int) -> FragmentLayout:
 def timer(layout: FragmentLayout, pool: Pool, block_rows: int, revision: int = NEWEST_REVISION) -> Callable[[], float]:
     """Return a function that takes one damped step, and returns its nanoseconds per parameter."""
     settings = config_to_dict(SyncerConfig()) | {"revision": revision}
+    # Work on one thread is timed by its CPU time, which leaves out the turns of other processes.
+    clock = time.thread_time if pool.num_threads == 1 or isinstance(pool, RecordingPool) else time.perf_counter
 
     def measure() -> float:
         state = GlobalState(layout, config_from_stored(settings))
@@ -75,9 +77,9 @@ def timer(layout: FragmentLayout, pool: Pool, block_rows: int, revision: int = N
         state.merge(0, update.clone(), Version(1, 24), {0: ""}, Shares(4))  # It allocates the momentum.
         if isinstance(pool, RecordingPool):
             pool.stages.clear()
-        started = time.perf_counter()
+        started = clock()
         state.merge(0, update, Version(1, 240), {0: ""}, Shares(4), damping=Damping(MIN_RATE_FACTOR, block_rows))
-        seconds = time.perf_counter() - started
+        seconds = clock() - started
         if isinstance(pool, RecordingPool):
             seconds -= pool.saved_seconds()
         return 1e9 * seconds / layout.num_parameters
