@@ -29,6 +29,9 @@ def run_benchmark(
     """
     script, *arguments = shlex.split(command)
     (path,) = BENCHMARKS.glob(f"*/{script}")
+    if environment:
+        # With an option, Python starts without the preloaded libraries, which have already read their variables.
+        python_options = f"-u {python_options}"
     words = [sys.executable, *python_options.split(), path, *arguments]
     process = Process(words, directory / "log", environment, directory=directory)
     code, output = process.wait(_DEADLINE_SECONDS), process.log.read_text()
