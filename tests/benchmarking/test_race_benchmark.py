@@ -35,7 +35,9 @@ def test_all_systems_get_the_best_rate_and_warm_up_of_one_machine_and_only_torch
 
 def test_torchft_gets_the_interval_that_is_most_efficient_on_each_link(race, scenario):
     def measure(entry):
-        return race.Result(entry, "", 400 / entry.steps + entry.settings.get("interval", 0) / 200)
+        # A longer interval raises the loss, so it only pays where it saves time on the link.
+        loss_alone, harm = 400 / entry.steps, entry.settings.get("interval", 0) / 200
+        return race.Result(entry, "", loss_alone + harm)
 
     fast, slow, very_slow = (race.tune("torchft, DiLoCo", links, 400, measure) for links in scenario.LINKS)
     assert fast["interval"] < slow["interval"] < very_slow["interval"]
