@@ -26,6 +26,7 @@ LONG_FLEETS = {
     "pythia-home": "Four homes, 20/100 Mbit/s",
     "pythia-16": "Sixteen machines, 10 Gbit/s",
 }
+LARGER_FLEETS = {"larger-home": "Larger model, four homes", "second-home": "Second model, four homes"}
 PRETRAINING = {
     "best": "The best rate",
     "best-8": "The best rate, 8 machines",
@@ -68,9 +69,8 @@ RATE_CURVES = {
 
 
 def record_of(cell: str) -> Record:
-    """Return the run of a long cell, which has only one seed. The largest model is from the previous release."""
-    rule = PREVIOUS_RULE if cell == "larger-home" else RULE
-    (record,) = newest(Results(RESULTS), cell, rule, [LONG_SEED, LARGER_SEED])
+    """Return the run of a long cell, which has only one seed."""
+    (record,) = newest(Results(RESULTS), cell, RULE, [LONG_SEED, LARGER_SEED])
     return record
 
 
@@ -105,7 +105,7 @@ def tables() -> dict[Path, dict[str, str]]:
         "algorithms": _change_table(ALGORITHMS),
     }
     all_cells = report(Results(RESULTS), list(CELLS), [RULE, PREVIOUS_RULE], [*FRESH_SEEDS, LONG_SEED, LARGER_SEED])
-    return {PAGE: of_manual, GUIDE: {"cells": all_cells}}
+    return {PAGE: of_manual, GUIDE: {"cells": all_cells, "larger": markdown(list(map(_larger_row, LARGER_FLEETS)))}}
 
 
 def update_manual() -> None:
@@ -138,6 +138,20 @@ def _post_training_row(cell: str) -> dict[str, str]:
     }
 
 
+def _larger_row(cell: str) -> dict[str, str]:
+    record = record_of(cell)
+    fleet, alone = record.measures, record.baseline
+    return {
+        "Run": LARGER_FLEETS[cell],
+        "Hours": f"{fleet.seconds / 3600:.1f}",
+        "One machine's hours": f"{alone.seconds / 3600:.1f}",
+        "Loss": f"{fleet.loss:.3f}",
+        "One machine's loss": f"{alone.loss:.3f}",
+        "Change": f"{100 * record.change:+.1f} %",
+        "Total GB": f"{fleet.bytes_moved / 1e9:,.0f}",
+    }
+
+
 def _long_run_table() -> str:
     """Compare the fleets with the better single machine."""
     fleets = {label: long_record(cell) for cell, label in LONG_FLEETS.items()}
@@ -145,6 +159,7 @@ def _long_run_table() -> str:
         _cells(label, record.measures)
         | {
             "Change": f"{100 * record.change:+.1f} %",
+            "Speedup": f"{record.baseline.seconds_until(record.measures.loss) / record.measures.seconds:.1f}",
             "Crashes": str(record.measures.num_failures),
             "Interval": f"{record.measures.mean_interval:.0f}",
             "Total GB": f"{record.measures.bytes_moved / 1e9:,.0f}",

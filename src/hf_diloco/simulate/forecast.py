@@ -36,8 +36,8 @@ class Efficiencies(NamedTuple):
 # benchmarks/quality, with which tests/benchmarking/test_speedup_benchmark.py compares this table.
 MEASURED_EFFICIENCIES = (
     Efficiencies(max_learners=4, min_merges=45, lowest=0.62, highest=0.94),
-    Efficiencies(max_learners=4, min_merges=15, lowest=0.61, highest=0.84),
-    Efficiencies(max_learners=16, min_merges=45, lowest=0.38, highest=0.71),
+    Efficiencies(max_learners=4, min_merges=15, lowest=0.73, highest=0.84),
+    Efficiencies(max_learners=16, min_merges=45, lowest=0.38, highest=0.69),
 )
 
 
