@@ -26,7 +26,11 @@ LONG_FLEETS = {
     "pythia-home": "Four homes, 20/100 Mbit/s",
     "pythia-16": "Sixteen machines, 10 Gbit/s",
 }
-LARGER_FLEETS = {"larger-home": "Larger model, four homes", "second-home": "Second model, four homes"}
+LARGER_FLEETS = {
+    "larger-home": "Larger model, four homes",
+    "larger-spot": "Larger model, four spot machines",
+    "second-home": "Second model, four homes",
+}
 PRETRAINING = {
     "best": "The best rate",
     "best-8": "The best rate, 8 machines",
