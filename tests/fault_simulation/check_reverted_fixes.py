@@ -1,6 +1,6 @@
 """Checks that random seeds find known bugs when their fixes are removed. Run it with `make test-extra SUITE=reverts`.
 
-Each case edits a copy of the source, and simulates the seeds from 0 upwards until one reports the expected problem.
+Each case edits a copy of the source, and simulates seeds until one reports the expected problem.
 """
 
 import os
@@ -12,11 +12,14 @@ from typing import NamedTuple
 
 import pytest
 
+from fault_simulation.test_simulation import SEEDS_WITH_LOST_UPLOAD
+
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
-SEEDS = "0:1000"  # the first 200 usually suffice, but any change of timing gives each seed another schedule
-SEEDS_OF_CI = "0:121"
+# The first 200 usually suffice, but any change of timing gives each seed another schedule.
+SEEDS = (*SEEDS_WITH_LOST_UPLOAD, "0:1000")
+SEEDS_OF_CI = ("0:121",)
 
 
 class Edit(NamedTuple):
@@ -194,7 +197,7 @@ def expect_problem(tmp_path, seeds, problem, *edits):
         sys.executable,
         HERE,
         *(["endings"] if problem == "ending:" else []),
-        seeds,
+        *seeds,
         "--quiet",
         "--until",
         problem,

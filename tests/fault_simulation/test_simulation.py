@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+# Only about one seed in 1,000 shows what happens if a run mixes the model and the data position of two learners.
+SEEDS_WITH_LOST_UPLOAD = ("1925", "2260", "2872")
+
 
 def output_of(*seeds: str) -> str:
     """Check that the seeds pass, and return what the simulation prints."""
@@ -46,6 +49,12 @@ def test_rejected_steps_of_an_outage_are_trained_again():
     assert "it contains NaN" in output
     assert "ended before the last step" not in output
     assert "the learning rate schedule starts again" not in output
+
+
+@pytest.mark.long
+def test_run_begins_again_if_its_first_learner_is_cut_off_while_it_sends_a_checkpoint():
+    output = output_of(*SEEDS_WITH_LOST_UPLOAD, "--logs")
+    assert "disconnected before it had sent its model of step" in output
 
 
 @pytest.mark.long
