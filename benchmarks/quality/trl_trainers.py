@@ -30,6 +30,7 @@ METHODS = ("sft", "dpo", "grpo")
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "USE_HUB_KERNELS": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
 _SYMBOLS = "_$? " + string.ascii_lowercase  # starts with the tokens for padding, the end and unknown characters
 _NUM_PRETRAINING_STEPS = 300
+_PRETRAINING_RATE = 2e-3  # A higher one amplifies rounding errors, so that each kind of CPU gets another model.
 
 
 def run(command: list[str], log: Path) -> None:
@@ -57,7 +58,7 @@ def pretrain(path: Path) -> None:
     windows = _encode([TEXT])[0].unfold(0, 24, 1)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     for step in range(_NUM_PRETRAINING_STEPS):
-        optimizer.param_groups[0]["lr"] = 5e-3 * min((step + 1) / 20, 1 - step / _NUM_PRETRAINING_STEPS)
+        optimizer.param_groups[0]["lr"] = _PRETRAINING_RATE * min((step + 1) / 20, 1 - step / _NUM_PRETRAINING_STEPS)
         batch = windows[torch.randint(len(windows), (12,))]
         model(batch, labels=batch).loss.backward()
         optimizer.step()
