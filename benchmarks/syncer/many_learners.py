@@ -19,6 +19,7 @@ from hf_diloco.simulate.virtual_run import Speed, VirtualRun
 
 MAX_GROWTH = 1.5
 NUM_STEPS = 6
+NUM_ROUNDS = 5  # A small run takes only milliseconds, and the speed of a core changes with the load on its neighbors.
 
 
 class Noise:
@@ -71,11 +72,17 @@ def started_run(num_learners):
     return run
 
 
-def seconds_per_message(num_learners):
-    """Measure and print the cost of the next steps."""
+def measure(num_learners: int) -> tuple[float, int]:
+    """Return the CPU seconds and the number of messages of a run's next steps."""
     run = started_run(num_learners)
     run.run(until=2 * NUM_STEPS)
-    per_step, per_message = run.cpu_seconds / NUM_STEPS, run.cpu_seconds / run.num_messages
+    return run.cpu_seconds, run.num_messages
+
+
+def seconds_per_message(num_learners: int, measures: tuple[tuple[float, int], ...]) -> float:
+    """Print and return the mean cost over all rounds."""
+    cpu_seconds, num_messages = map(sum, zip(*measures, strict=True))
+    per_step, per_message = cpu_seconds / (NUM_ROUNDS * NUM_STEPS), cpu_seconds / num_messages
     print(f"{num_learners} learners: {per_step:.3f} s per step, {1e3 * per_message:.2f} ms per message", flush=True)
     return per_message
 
@@ -84,7 +91,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("num_learners", type=int, nargs="*", default=[4, 128])
     torch.set_num_threads(1)
-    costs = [seconds_per_message(count) for count in parser.parse_args().num_learners]
+    counts = parser.parse_args().num_learners
+    rounds = [list(map(measure, counts)) for _ in range(NUM_ROUNDS)]
+    costs = list(map(seconds_per_message, counts, zip(*rounds, strict=True)))
     sys.exit(costs[-1] > MAX_GROWTH * costs[0])
 
 
