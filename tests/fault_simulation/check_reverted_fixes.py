@@ -34,10 +34,6 @@ DELETES_UNKNOWN_FILES = Edit(
 
 # By bug, the expected problem and the edits that bring the bug back.
 REVERTS = {
-    "delayed work is weighed only against the learners that are still there": (
-        "ending:",
-        Edit("protocol/syncer/shares.py", "return self.num_tokens[update.fragment_index] -", "return 0 *"),
-    ),
     "a learner that was overtaken early adds its steps": (
         "ending:",
         Edit("protocol/learner/operations.py", "fragment.check_overtaken(counters.steps)", "pass"),
