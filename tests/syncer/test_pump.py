@@ -1,24 +1,33 @@
 """Tests for queueing learner events while the coordinator waits for a shard."""
 
 from collections import deque
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
-from hf_diloco.links.base import LinkDown, Received
+from hf_diloco.links.base import LinkDown, LinkUp, Received
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import StepData
+from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.pump import EventPump
 
 pytestmark = pytest.mark.fast
 
+STOP = ms.Stop(reason="the run has ended")
 
-def after_wait(events):
-    """Send events to a waiting `EventPump`, and return the events that it delivers after the wait."""
+
+def wait_through(events):
+    """Send events to a waiting `EventPump`, and return it with its links."""
     pending = deque(events)
-    links = Mock(receive=lambda _timeout: pending.popleft() if pending else None)
+    links = GuardedLinks(Mock(receive=lambda _timeout: pending.popleft() if pending else None))
     pump = EventPump(links, Mock(), lambda: None)
     pump.wait(lambda: not pending)
+    return pump, links
+
+
+def after_wait(events):
+    """Return the events that an `EventPump` delivers after a wait."""
+    pump, _ = wait_through(events)
     return list(iter(lambda: pump.receive(0.0), None))
 
 
@@ -65,3 +74,20 @@ def test_heartbeats_are_coalesced_without_losing_the_start_of_an_evaluation():
 )
 def test_events_that_cannot_be_coalesced_are_unchanged(events):
     assert after_wait(events) == events
+
+
+@pytest.mark.parametrize("num_reconnects", [1, 2])
+def test_answers_for_an_ended_connection_do_not_reach_the_next_one(num_reconnects):
+    events = [progress(1), LinkDown(0, "timeout"), LinkUp(0)] * num_reconnects
+    pump, links = wait_through(events)
+    for event in events:
+        links.send([0, 1], STOP)
+        links.drop(0, "an invalid message")
+        assert pump.receive(0.0) == event
+    assert links.wrapped.send.call_args_list == [call([1], STOP, None)] * len(events)
+    links.wrapped.drop.assert_not_called()
+
+    links.send([0, 1], STOP)
+    links.drop(0, "an invalid message")
+    links.wrapped.send.assert_called_with([0, 1], STOP, None)
+    links.wrapped.drop.assert_called_once_with(0, "an invalid message")

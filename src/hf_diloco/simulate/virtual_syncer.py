@@ -24,6 +24,7 @@ from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
@@ -86,6 +87,7 @@ class VirtualSyncer(RunCoordinator):
         directory = RunDirectory(tempfile.mkdtemp(prefix="hf-diloco-virtual-"))
         weakref.finalize(self, shutil.rmtree, directory.path, ignore_errors=True)
         tape = _CallbackTape(record)
+        links = GuardedLinks(links)
         pump = EventPump(links, RemoteShards(config, links, directory, tape), lambda: None)
         journal = _MemoryJournal(directory.journal, tape, max_bytes=8 * run_spec.layout.num_parameters)
         resumption = Resumption(replace(config, total_steps=None), directory)

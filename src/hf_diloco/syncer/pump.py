@@ -6,9 +6,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
+from hf_diloco.links.base import LinkEvent, LinkUp, Received
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID
+from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.shards.remote import RemoteShards
 
 _WAIT_POLL_SECONDS = 0.02
@@ -18,7 +19,7 @@ _REPORTS = (ms.Progress, ms.DataReport, ms.Alive)
 class EventPump:
     """Receives network events, returning learner events to the caller and dispatching shard events to ``shards``."""
 
-    def __init__(self, links: SyncerLinks, shards: RemoteShards, keep_alive: Callable[[], object]) -> None:
+    def __init__(self, links: GuardedLinks, shards: RemoteShards, keep_alive: Callable[[], object]) -> None:
         self.shards = shards
         self._links = links
         self._keep_alive = keep_alive
@@ -29,7 +30,12 @@ class EventPump:
 
         Returns ``None`` on timeout, or if the event came from a syncer shard and was passed to ``self.shards``.
         """
-        return self._deferred.popleft() if self._deferred else self._receive(timeout_seconds)
+        if not self._deferred:
+            return self._receive(timeout_seconds)
+        event = self._deferred.popleft()
+        if isinstance(event, LinkUp):
+            self._links.num_unhandled[event.learner_id] -= 1
+        return event
 
     def wait(self, is_done: Callable[[], bool]) -> None:
         """Handle shard events until ``is_done`` returns True. Learner events are queued for :meth:`receive`."""
@@ -47,10 +53,8 @@ class EventPump:
         return None
 
     def _defer(self, event: LinkEvent) -> None:
-        if isinstance(event, LinkDown):  # the answer to an old Hello would be sent on the next connection
-            self._deferred = deque(
-                one for one in self._deferred if one.learner_id != event.learner_id or not _carries(one, ms.Hello)
-            )
+        if isinstance(event, LinkUp):
+            self._links.num_unhandled[event.learner_id] += 1
         elif isinstance(event, Received):
             event = self._coalesce(event)
         self._deferred.append(event)
@@ -89,7 +93,3 @@ def _combined(earlier: ms.Message, later: ms.Message) -> ms.Message | None:
         return None
     epoch_ends = max(earlier.epoch_ends, later.epoch_ends, key=len)
     return replace(later, first_record=earlier.first_record, steps=earlier.steps + later.steps, epoch_ends=epoch_ends)
-
-
-def _carries(event: LinkEvent, kind: type) -> bool:
-    return isinstance(event, Received) and isinstance(event.message, kind)

@@ -36,6 +36,7 @@ from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.export.model_card import add_evaluation, script_facts
 from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
+from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error, rejection_reason
@@ -90,7 +91,7 @@ class Syncer:
         self.config = config
         check_environment()
         require_registered(config_to_dict(config))
-        self._links = links
+        self._links = GuardedLinks(links)
         self._directory = run_directory
         self._stopping = threading.Event()
         self._num_stops = 0
@@ -527,7 +528,7 @@ class Syncer:
         now = time.monotonic()
         process = SyncerProcess(
             config=self.config,
-            links=self._links,
+            links=self._links.wrapped,
             mirror=self.mirror,
             resumption=self._resumption,
             uptime_seconds=now - self._start,
