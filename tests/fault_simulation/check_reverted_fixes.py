@@ -163,7 +163,7 @@ MUTATIONS = {
     ),
     "a checkpoint brings back undone buffers": (
         "buffer:",
-        Edit("protocol/syncer/auxiliary_handover.py", " or ancestry.has_left_out(hello.run_key, hello.resumed_at)", ""),
+        Edit("protocol/syncer/auxiliary_handover.py", " or ancestry.has_left_out(run_key, hello.resumed_at)", ""),
         Edit("protocol/syncer/auxiliary_handover.py", " or has_forked else", " else"),
     ),
     "the schedule stops at 80 %": (

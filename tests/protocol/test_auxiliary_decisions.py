@@ -112,9 +112,15 @@ BRANCHED = Ancestry("b", (Fork("branch", "a", 20, 2),))
         (21, BRANCHED, False, set()),
     ],
 )
-def test_new_process_keeps_only_what_the_run_lacks_and_has_not_undone(resumed_at, ancestry, was_faulty, kept):
-    hello = SimpleNamespace(resumed_at=resumed_at, run_key="a/0/100", continues_checkpoint=False)
-    assert kept_on_joining(hello, ["bias", "unsent"], RUN, ancestry, was_faulty=was_faulty) == kept
+@pytest.mark.parametrize("has_fragment", [False, True])
+def test_new_process_keeps_only_what_the_run_lacks_and_has_not_undone(
+    resumed_at, ancestry, was_faulty, kept, has_fragment
+):
+    # A learner that reconnects after its first fragment has arrived belongs to the run already.
+    run_key = ancestry.run_key(100) if has_fragment else "a/0/100"
+    hello = SimpleNamespace(resumed_at=resumed_at, run_key=run_key, continues_checkpoint=False)
+    request = ms.NeedAuxiliary(buffers=("bias", "unsent"), checkpoint_key="a/0/100")
+    assert kept_on_joining(hello, request, RUN, ancestry, was_faulty=was_faulty) == kept
 
 
 def test_reset_spares_a_large_tensor_only_if_that_of_the_run_is_old_and_there_was_no_nan():

@@ -126,7 +126,7 @@ class Leader(Rank):
         self._departure = self._exchange.departure
         self.optimizer_state.step_examples = hello.step.num_examples
         has_summary = self.optimizer_state.num_bytes > 0
-        self._state.fetch.begin(request_for(parameters, wants_summary=has_summary))
+        self._state.fetch.begin(request_for(parameters, script.resumed_from, wants_summary=has_summary))
         self._auxiliary_sender = AuxiliarySender(self.learner_id, self._exchange, parameters, has_summary=has_summary)
         self._exchange.with_content_keys = script.source.spec_with_content_keys if script.source else None
         self._overwrite_check = OverwriteCheck(parameters.trainable)

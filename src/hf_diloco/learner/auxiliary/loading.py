@@ -13,12 +13,13 @@ from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol import messages as ms
 
 
-def request_for(parameters: ModelParameters, *, wants_summary: bool) -> ms.NeedAuxiliary:
+def request_for(parameters: ModelParameters, checkpoint_key: str, *, wants_summary: bool) -> ms.NeedAuxiliary:
     """Return a joining learner's request for all tensors of its model that the run stores."""
     digests = dict.fromkeys(sorted(parameters.running()), "") | parameters.shared_digests()
     if wants_summary:
         digests[OPTIMIZER_SUMMARY] = ""
-    return ms.NeedAuxiliary(digests=tuple(digests.items()), buffers=tuple(sorted(parameters.buffer_names())))
+    buffers = tuple(sorted(parameters.buffer_names()))
+    return ms.NeedAuxiliary(digests=tuple(digests.items()), buffers=buffers, checkpoint_key=checkpoint_key)
 
 
 def load_auxiliary(values: dict[str, Tensor], parameters: ModelParameters, ranks: Ranks) -> Tensor | None:

@@ -24,18 +24,19 @@ class RunValues(NamedTuple):
 
 
 def kept_on_joining(
-    hello: ms.Hello, buffers: Collection[str], run: RunValues, ancestry: Ancestry, *, was_faulty: bool
+    hello: ms.Hello, request: ms.NeedAuxiliary, run: RunValues, ancestry: Ancestry, *, was_faulty: bool
 ) -> set[str]:
     """Return the tensors that a new process keeps from its checkpoint.
 
     Args:
         hello: Its first message, after the decision on the unmerged steps in that checkpoint.
-        buffers: The names of its buffers.
+        request: Its request, which names its buffers and the run key of that checkpoint.
         run: The run's values.
         ancestry: The run's ancestry.
         was_faulty: Whether the run has ever rejected an update from a learner with its id.
     """
-    if not hello.resumed_at or ancestry.has_left_out(hello.run_key, hello.resumed_at):
+    buffers, run_key = request.buffers, request.checkpoint_key
+    if not hello.resumed_at or ancestry.has_left_out(run_key, hello.resumed_at):
         return set()
 
     # It keeps its parameters too, and a rejection of those resets both.
@@ -45,7 +46,7 @@ def kept_on_joining(
     never_sent = {name for name in (*buffers, *run.changed_at) if not run.changed_at.get(name)}
 
     # A rollback or a branch also leaves out earlier steps, if they were not merged yet at its checkpoint.
-    has_forked = ancestry.knows(hello.run_key) and not ancestry.is_current(hello.run_key)
+    has_forked = ancestry.knows(run_key) and not ancestry.is_current(run_key)
     return newer if was_faulty or has_forked else newer | never_sent
 
 

@@ -179,7 +179,7 @@ class AuxiliaryService:
         if request.reset_number:
             return kept_in_reset(run, self._outer_step(), self._sync_every, was_invalid=learner_id in self._invalid)
         was_faulty = self._ledger.account(learner_id).num_refused > 0
-        return kept_on_joining(self._hellos[learner_id], request.buffers, run, self._ancestry, was_faulty=was_faulty)
+        return kept_on_joining(self._hellos[learner_id], request, run, self._ancestry, was_faulty=was_faulty)
 
     def _digest(self, name: str) -> str:
         """Return the hash of a tensor that training has not changed."""
