@@ -100,7 +100,7 @@ suite-unattended: $(STAMP)  ## a run survives four kinds of faults, and the advi
 suite-frameworks: $(STAMP)  ## install LLaMA-Factory, ms-swift and Axolotl, and train with each; needs a Hub tokenizer
 	$(RUN) pytest -rP --show-capture=stdout tests/frameworks/check_frameworks.py
 
-suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root and a Hub model
+suite-benchmarks: $(STAMP)  ## run the benchmarks at a small size; needs root, a Hub model and the package dict-gcide
 	$(RUN) pytest -n 2 --dist worksteal tests/benchmarking/slow_benchmarks.py tests/benchmarking/test_benchmarks.py
 
 suite-gpu: $(STAMP)  ## on a machine with a GPU; under 10 minutes
