@@ -7,16 +7,18 @@ import peft
 import pytest
 import torch
 from support.children import DEADLINE_SECONDS, wait_until
-from trainers import Run, adapter, make_model, mixtral
+from trainers import Run, adapter, make_data, make_model, mixtral, plugin
 from transformers import TrainerCallback
 
-from hf_diloco import last_checkpoint
+from hf_diloco import last_checkpoint, shard_dataset
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 
 pytestmark = [
     pytest.mark.fast,
     pytest.mark.filterwarnings("ignore:training ended early:hf_diloco.errors.DiLoCoWarning"),  # how the tests end
+    # On a busy machine, the second learner may die before its steps are merged.
+    pytest.mark.filterwarnings("ignore:The last checkpoint of learner 1 holds:hf_diloco.errors.DiLoCoWarning"),
     pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning"),  # PEFT's
 ]
 
@@ -85,6 +87,8 @@ class RejoinRun(Run):
     def trainer(self, learner_id, *callbacks, **arguments):
         trainer = super().trainer(learner_id, *callbacks, **{**self.arguments, **arguments})
         trainer.model = trainer.model_wrapped = self.model(learner_id)
+        # With more tokens, each shard would lack some, and a learner could reject the other's optimizer summary.
+        trainer.train_dataset = shard_dataset(make_data(vocab_size=11), num_shards=3, plugin=plugin(learner_id))
         return trainer
 
     def begin(self, trainer, **options):

@@ -54,12 +54,12 @@ def mixtral(seed):
     )  # fmt: skip
 
 
-def make_data(num_samples=NUM_SAMPLES):
+def make_data(num_samples=NUM_SAMPLES, vocab_size=64):
     generator = torch.Generator().manual_seed(0)
     rows = []
     for _ in range(num_samples):
         size = int(torch.randint(3, LENGTH + 1, (), generator=generator))
-        ids = torch.randint(3, 64, (size,), generator=generator).tolist() + [0] * (LENGTH - size)
+        ids = torch.randint(3, vocab_size, (size,), generator=generator).tolist() + [0] * (LENGTH - size)
         rows.append({"input_ids": ids, "attention_mask": [int(x > 0) for x in ids], "labels": ids})
     return datasets.Dataset.from_list(rows)
 
