@@ -9,12 +9,12 @@ RUN := $(BIN)/python -m
 # Few files of the excluded folders are ever imported, so Python compiles those at their first use.
 RARELY_USED := tests?|transformers/models|diffusers/pipelines|plotly/graph_objs|ray/rllib|ray/data
 COMPILE := $(RUN) compileall -qq -j 0 -x '/($(RARELY_USED))/' .venv/lib || true
-SUITES := extended direct old-tapes old-programs reverts architectures tutorials scripts node unattended frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
+SUITES := extended direct old-tapes reverts architectures tutorials scripts node unattended frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: venv venv-long loader-libraries emulator demo test test-medium test-long test-extra test-all wheel docs lint clean
-.PHONY: $(addprefix suite-,$(SUITES)) $(addprefix test-,$(SUITES))
+.PHONY: venv venv-long loader-libraries emulator demo test test-medium test-long test-extra wheel docs lint clean
+.PHONY: $(addprefix suite-,$(SUITES))
 
 venv: $(STAMP)
 
@@ -60,10 +60,6 @@ test-extra:  ## one of the suites below, as in `make test-extra SUITE=ray`
 	$(if $(filter $(SUITE),$(SUITES)),,$(error Set SUITE to one of: $(SUITES)))
 	$(MAKE) $(addprefix suite-,$(SUITE))
 
-# Earlier names of these targets.
-test-all: test-medium test-long suite-extended
-$(addprefix test-,$(SUITES)): test-%: suite-%
-
 suite-extended: venv-long  ## the long tests for which CI has no time; needs root and Hub models
 	$(RUN) pytest -m extended
 
@@ -74,9 +70,6 @@ suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on th
 
 suite-old-tapes: $(STAMP)  ## record runs with earlier releases and replay them; needs the git history
 	$(RUN) pytest tests/cli/check_old_tapes.py
-
-suite-old-programs: venv-long  ## the last release's examples and conformance tests; needs the git history and Hub models
-	$(RUN) pytest -rA --show-capture=stdout tests/releases/check_old_programs.py
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/fault_simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py \

@@ -39,7 +39,9 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.simulate.plan import PAYLOAD_FRACTION
 from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_run import Model, Speed, VirtualRun
+from hf_diloco.simulate.virtual_learner import Model
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.storage.run_spec import layout_of
 
 GRID_STEPS = (200, 600, 2000, 6000)

@@ -27,7 +27,8 @@ from hf_diloco.simulate.forecast import Forecast, Script
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.simulate.plan import OWNED, PAYLOAD_FRACTION, SPOT, Site
 from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 sys.path.append(str(Path(__file__).parents[1] / "network"))
 from whole_job_virtual import StandIn

@@ -163,7 +163,7 @@ def main() -> None:
         return replay(options.run_dir, options.learners)
 
     from hf_diloco.storage.run_directory import RunDirectory
-    from hf_diloco.storage.tape import whole_bytes
+    from hf_diloco.storage.tape_parts import whole_bytes
 
     peaks = []
     with tempfile.TemporaryDirectory() as temporary:

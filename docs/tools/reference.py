@@ -14,8 +14,8 @@ import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig, errors
 from hf_diloco.cli.app import make_app
 from hf_diloco.cli.help import COMMAND_GROUPS
-from hf_diloco.cli.options import as_flags
 from hf_diloco.core.settings import MAY_CHANGE, PRESETS, shown_default
+from hf_diloco.launcher.commands import as_flags
 from hf_diloco.monitoring.metrics import METRICS
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.storage.status_file import LearnerStatus, Status
@@ -166,9 +166,8 @@ def _api() -> Iterator[str]:
         "are needed only to [launch from Python](launch.md), for example in a series of experiments."
     )
     yield (
-        "Modules that were added in 0.6.0 or later are internal, and may change, unless this page lists them. "
-        "`hf_diloco.storage.tape` and `hf_diloco.storage.events` are public, for [reading the event tape](tape.md). "
-        "The import paths of earlier releases keep working."
+        "Only the names on this page are public, and all other modules may change in any release. "
+        "`hf_diloco.storage.tape` and `hf_diloco.storage.events` are public too, for [reading the event tape](tape.md)."
     )
     for name in hf_diloco.__all__:
         value = getattr(hf_diloco, name)

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import importlib
 import os
-import sys
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco._deprecated import MovedModuleFinder
 from hf_diloco.libraries import private_names as _private_names
 
 __version__ = "0.14.0"
@@ -24,9 +22,9 @@ if TYPE_CHECKING:
     from hf_diloco.integrations.shared.recipe_step import recipe_step
     from hf_diloco.integrations.trainer.checkpoints import last_checkpoint
     from hf_diloco.integrations.transformers import DiLoCoCallback
+    from hf_diloco.launcher.outcome import RunResult
     from hf_diloco.launcher.ray.backend import RayBackend
     from hf_diloco.launcher.run import Run
-    from hf_diloco.launcher.supervisor import RunResult
 
 _HOMES = {
     "DiLoCo": "hf_diloco.integrations.accelerate",
@@ -34,7 +32,7 @@ _HOMES = {
     "DiLoCoPlugin": "hf_diloco.config",
     "RayBackend": "hf_diloco.launcher.ray.backend",
     "Run": "hf_diloco.launcher.run",
-    "RunResult": "hf_diloco.launcher.supervisor",
+    "RunResult": "hf_diloco.launcher.outcome",
     "SyncerConfig": "hf_diloco.core.settings",
     "last_checkpoint": "hf_diloco.integrations.trainer.checkpoints",
     "recipe_step": "hf_diloco.integrations.shared.recipe_step",
@@ -59,8 +57,6 @@ __all__ = [
 
 _INTEGRATIONS = ("DiLoCo", "DiLoCoCallback", "DiLoCoPlugin")
 _GUESSES = ("diloco", "dilococallback", "dilococonfig", "dilocooptimizer", "dilocoplugin", "dilocotrainer")
-
-sys.meta_path.append(MovedModuleFinder())
 
 
 def __getattr__(name: str) -> Any:

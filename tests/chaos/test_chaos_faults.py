@@ -54,8 +54,3 @@ def test_fault_kinds_can_be_selected_by_name():
 def test_old_and_new_process_names_are_equivalent():
     aliases = choose(["kill:listener", "stop:rpc_client", "kill:rpc_server"])
     assert aliases == choose(["kill:door", "stop:courier", "kill:gateway"])
-
-
-def test_deprecated_fault_name_warns_and_uses_new_name():
-    with pytest.warns(FutureWarning, match="Injecting 'stop:rank' instead"):
-        assert choose(["stop:trainer", "disk_full"]) == (("stop", "rank"), ("disk_full", "syncer"))

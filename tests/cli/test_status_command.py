@@ -9,7 +9,8 @@ import time
 
 import pytest
 
-from hf_diloco.monitoring.status import remember_resume_command, statuses
+from hf_diloco.monitoring.status import statuses
+from hf_diloco.storage.resume_command import remember_resume_command
 from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast

@@ -45,7 +45,8 @@ from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.syncer.ending import SaveFinal
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
-from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
+from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution

@@ -81,7 +81,7 @@ def test_make_targets_exist():
     assert suites == re.findall(r"\nsuite-([\w-]+):", makefile)
     assert [suite for suite in suites if f"\n| `{suite}` |" not in (ROOT / "tests" / "README.md").read_text()] == []
     assert [suite for _, suite in found(r"SUITE=([a-z-]+)") if suite not in suites] == []
-    targets = {*re.findall(r"\n([\w-]+):", makefile), *(f"test-{suite}" for suite in suites)}
+    targets = set(re.findall(r"\n([\w-]+):", makefile))
     assert [target for _, target in found(r"`make ([\w-]+)") if target not in targets] == []
 
 

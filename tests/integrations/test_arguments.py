@@ -34,8 +34,8 @@ from hf_diloco.errors import (
 from hf_diloco.learner import joining
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.preemption import Preemption
-from hf_diloco.legacy.links import RpcSyncerLinks
 from hf_diloco.links.base import LinkUp
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.storage.run_directory import RunDirectory
@@ -176,7 +176,7 @@ def test_unsupported_platform_is_rejected(loop, start, monkeypatch):
     with pytest.raises(UnsupportedError, match=r"on Linux only; this is darwin"):
         DiLoCo(*loop, plugin=dataclasses.replace(plugin(0), transport="rpc")).__enter__()
     with pytest.raises(UnsupportedError, match="on Linux only; this is darwin"):
-        RpcSyncerLinks("127.0.0.1", 0, "secret")
+        NetworkSyncerLinks("127.0.0.1", 0, "secret", transport="rpc")
     with DiLoCo(*loop, plugin=plugin(0), link=lambda: hub.connect(0)) as diloco:
         diloco.leave()
 

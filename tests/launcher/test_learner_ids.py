@@ -1,5 +1,6 @@
 """Tests that automatically assigned learner ids are unique and stable."""
 
+import contextlib
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -7,8 +8,7 @@ from functools import partial
 import pytest
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.learner.identity import default_state_dir
-from hf_diloco.legacy.identity import hold_identity
+from hf_diloco.learner.identity import Identity, default_state_dir
 from hf_diloco.links.port.learner_ids import EarlierId, LearnerIds, Partitions
 from hf_diloco.storage.status_file import learners_that_ended_here, write_status
 
@@ -70,6 +70,12 @@ def test_corrupt_id_file_is_reported(tmp_path):
     (tmp_path / "learner_ids.json").write_text("[")
     with pytest.raises(DiLoCoError, match=r"learner_ids\.json.*Delete it"):
         LearnerIds(tmp_path).assign("a", ())
+
+
+@contextlib.contextmanager
+def hold_identity(state_dir, command=()):
+    with contextlib.closing(Identity(state_dir, command)) as identity:
+        yield identity.name
 
 
 def test_identity_is_reused_only_after_release(tmp_path):

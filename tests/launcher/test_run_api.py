@@ -50,17 +50,6 @@ def test_wait_before_start_raises():
         Run(TRAIN, num_learners=1).wait()
 
 
-@pytest.mark.fast
-@pytest.mark.filterwarnings("ignore:hf_diloco.cli.* is deprecated:DeprecationWarning")
-def test_old_import_paths_still_work():
-    from hf_diloco.cli.local_run import shorter as first
-    from hf_diloco.cli.shared.local_run import shorter as second
-
-    from hf_diloco.monitoring.formatting import shorter
-
-    assert first is second is shorter
-
-
 @pytest.mark.distributed
 @pytest.mark.long
 def test_run_can_be_started_watched_and_stopped(capfd):

@@ -14,10 +14,10 @@ import pytest
 from links_world import TOKEN, port_of
 
 import hf_diloco
-from hf_diloco.legacy.links import RpcSyncerLinks
 from hf_diloco.links.host import helper
 from hf_diloco.links.loopback_check import check_transfer
 from hf_diloco.links.port.handshake import LINK_PROTOCOL
+from hf_diloco.links.syncer_end import NetworkSyncerLinks
 
 pytestmark = pytest.mark.distributed
 
@@ -56,7 +56,7 @@ def test_standard_library_takes_precedence_over_site_packages(monkeypatch, tmp_p
 
 def test_learner_from_old_release_is_reported_once(capfd):
     version = hf_diloco.__version__
-    with closing(RpcSyncerLinks("127.0.0.1", 0, TOKEN)) as syncer:
+    with closing(NetworkSyncerLinks("127.0.0.1", 0, TOKEN, transport="rpc")) as syncer:
         syncer.open()
         for _ in range(3):
             with socket.create_connection(("127.0.0.1", port_of(syncer)), 60) as sock, sock.makefile("rb") as reply:

@@ -20,7 +20,7 @@ SOURCE = Path(hf_diloco.__file__).parent
 
 # From bottom to top. Packages in one layer never import each other.
 LAYERS = (
-    ("errors", "_deprecated", "timebase"),
+    ("errors", "timebase"),
     ("core", "libraries", "systems"),
     ("algorithm",),
     ("protocol",),
@@ -31,7 +31,7 @@ LAYERS = (
     ("integrations", "simulate", "report"),
     ("chaos", "monitoring"),
     ("launcher",),
-    ("cli", "legacy"),
+    ("cli",),
 )
 MAY_IMPORT = {
     package: {below for lower in LAYERS[:height] for below in lower}
@@ -112,7 +112,7 @@ def test_state_machines_import_no_io_time_or_random_modules(path):
     impure = {name for name in imported_names(path) for no in IMPURE if name == no or name.startswith(no + ".")}
     assert not impure
     ours = {name.removeprefix("hf_diloco.") for name in imported_names(path) if name.startswith("hf_diloco.")}
-    allowed = tuple(f"{package}." for package in (*PURE_PACKAGES, "errors", "_deprecated"))
+    allowed = tuple(f"{package}." for package in (*PURE_PACKAGES, "errors"))
     assert not {name for name in ours if not name.startswith(allowed)}
 
 

@@ -9,7 +9,8 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.messages import RoundId, Version
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound
-from hf_diloco.protocol.syncer.rounds import Action, Recovered, Rounds
+from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.rounds import Action, Rounds
 
 
 @dataclass

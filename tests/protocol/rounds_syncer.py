@@ -12,7 +12,8 @@ from rounds_learner import Learner, Value, plus
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Publication, RoundId, Update, Version, Welcome
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
-from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
+from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.rounds import Rounds
 
 
 @dataclass(frozen=True)

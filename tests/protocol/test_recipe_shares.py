@@ -13,7 +13,8 @@ from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import BatchCounter, Schedule, StepSpec
 from hf_diloco.protocol.syncer.due_fragments import DueFragments
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

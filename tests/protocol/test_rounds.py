@@ -12,7 +12,8 @@ from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import grace_seconds
 from hf_diloco.protocol.syncer.member_states import Standing
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
+from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.rounds import Rounds
 
 pytestmark = pytest.mark.fast
 

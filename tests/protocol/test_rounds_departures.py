@@ -4,7 +4,7 @@ import pytest
 from rounds_by_hand import FIRST, Syncer, at_first_round
 
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.rounds import RetireLearner
+from hf_diloco.protocol.syncer.roster import RetireLearner
 
 pytestmark = pytest.mark.fast
 

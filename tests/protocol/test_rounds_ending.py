@@ -9,7 +9,8 @@ from hf_diloco.protocol.length import DataRead, Epochs, WorkDone
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.syncer.ending import SaveFinal
 from hf_diloco.protocol.syncer.open_rounds import MergeRound
-from hf_diloco.protocol.syncer.rounds import Recovered, Rounds
+from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.rounds import Rounds
 
 pytestmark = pytest.mark.fast
 

@@ -15,7 +15,7 @@ from hf_diloco.protocol.syncer.member_states import (
     RELEASED,
     Connection,
 )
-from hf_diloco.protocol.syncer.rounds import Recovered
+from hf_diloco.protocol.syncer.roster import Recovered
 
 pytestmark = pytest.mark.fast
 

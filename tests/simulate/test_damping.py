@@ -15,7 +15,8 @@ from hf_diloco.monitoring.formatting import complete_lines
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.syncer.merge import updates
 from hf_diloco.syncer.status.accounting import Ledger
 

@@ -4,7 +4,8 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

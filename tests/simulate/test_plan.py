@@ -14,7 +14,8 @@ from hf_diloco.simulate.cluster import ELASTIC
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.simulate.plan import Machines, Needs, Site, goodput, recommended
 from hf_diloco.simulate.taped_run import TokenCounter
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.storage.checkpoint import save_checkpoint
 from hf_diloco.storage.global_model.state import GlobalState
 

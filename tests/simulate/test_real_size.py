@@ -8,7 +8,8 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

@@ -7,7 +7,8 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.divergence import is_too_far_apart
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.syncer.merge.unrepaired import warn_if_unrepaired
 
 pytestmark = pytest.mark.fast

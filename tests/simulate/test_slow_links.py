@@ -11,7 +11,8 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.syncer.member_states import Activity
 from hf_diloco.simulate import virtual_learner
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

@@ -7,7 +7,8 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

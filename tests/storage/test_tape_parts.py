@@ -9,7 +9,8 @@ import pytest
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import tape_parts
-from hf_diloco.storage.tape import Tape, follow_tape, iterate_tape, read_tape, whole_bytes
+from hf_diloco.storage.tape import Tape, follow_tape, iterate_tape, read_tape
+from hf_diloco.storage.tape_parts import whole_bytes
 
 pytestmark = pytest.mark.fast
 

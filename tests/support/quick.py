@@ -25,7 +25,6 @@ UNIT_TESTS_AMONG_THEM = (
     "integrations/test_arguments.py",
     "integrations/test_lookahead.py",
     "simulate/test_plan.py",
-    "whole/test_compatibility.py",
 )
 SAMPLE_RUNS = (
     "conformance/test_accelerate_loops.py::test_no_trainer_script_matches_ddp",

@@ -466,8 +466,7 @@ def test_temporary_leave_is_a_preemption_only_if_reported(tmp_path, preempted):
     world = World(tmp_path, num_fragments=2)
     learner = world.learner(0)
     learner.join()
-    with pytest.deprecated_call(match="Use permanently"):
-        learner.leave("enough", for_good=False, preempted=preempted)
+    learner.leave("enough", permanently=False, preempted=preempted)
     wait_until(lambda: world.tape("leave"), "the goodbye")
     world.syncer.stop()
     world.join()

@@ -70,7 +70,7 @@ def rate_share(task: Task, step: int) -> float:
 
 
 class Learner:
-    """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_run.Model`."""
+    """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_learner.Model`."""
 
     schedule = Schedule()  # a run replaces it before each step
     step_spec = StepSpec(is_scalable=True)

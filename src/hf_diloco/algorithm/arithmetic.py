@@ -10,7 +10,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.algorithm import codec
 from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, Slabs, slabs
@@ -71,7 +70,6 @@ class Arithmetic:
         """Return the norm of each row, like :func:`~hf_diloco.algorithm.merge.row_norms`."""
         return row_norms(fragment, update)
 
-    @renamed_arguments(room="buffer")
     def new_accumulator(self, fragment: Fragment, merge: str, buffer: Tensor | None) -> MergeAccumulator:
         """Return a :class:`~hf_diloco.algorithm.merge.MergeAccumulator`."""
         return MergeAccumulator(fragment, merge, buffer)

@@ -29,7 +29,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import Slabs, slabs
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.settings import MERGE_RULES
@@ -44,7 +43,6 @@ _CANCELLED = 1e-5
 _CHUNK = 256  # values per fp32 sum of squares
 
 
-@renamed(room="buffer")
 class MergeAccumulator:
     """Merges the updates of one fragment as they arrive, in one fp32 vector.
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.algorithm.arithmetic import Arithmetic, Term, exact_denormals
 from hf_diloco.algorithm.merged_update import MergedUpdate
 from hf_diloco.algorithm.rules.base import Context, Rule
@@ -70,7 +69,3 @@ class RuleOptimizer:
         if state and found != expected:
             raise ValueError(f"the state of the outer optimizer must be {expected}, got {found}")
         self._momentum = new_buffer(len(self._value)).copy_(state[_MOMENTUM]) if state else None
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

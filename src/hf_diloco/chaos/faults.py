@@ -12,12 +12,9 @@ The other kinds are network faults; see :mod:`hf_diloco.chaos.network`.
 from __future__ import annotations
 
 import random
-import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import ConfigError
 from hf_diloco.report.fault_labels import CURRENT_TARGETS, display_name
 
@@ -45,15 +42,6 @@ KINDS: tuple[tuple[str, str], ...] = (
 SHARD_KINDS = (("kill", "shard"), ("stop", "shard"))
 _ON_REQUEST = (("stop", "rank"), ("disk_full", "syncer"), ("broken_checkpoint", "syncer"))
 _TARGET_ALIASES = {current: stored for stored, current in CURRENT_TARGETS.items()}
-_DEPRECATED = {
-    "kill:trainer": "kill:rank",
-    "stop:trainer": "stop:rank",
-    # Dropping bytes from a stream turns the rest of it into garbage for the receiver.
-    **dict.fromkeys(("garbage", "garbage:door", "garbage:gateway", "garbage:courier"), "drop:learner"),
-    # A process that was suspended sees its clocks jump forward.
-    **dict.fromkeys(("clock_jump", "clock_jump:learner"), "stop:learner"),
-    "clock_jump:syncer": "stop:syncer",
-}
 NETWORK_KINDS = ("late", "cut", "one_way", "slow", "reset", "drop")
 _QUIET_SECONDS = 5.0  # before the first fault
 _SECONDS = {
@@ -66,7 +54,6 @@ _SECONDS = {
 _LONG_SECONDS = (10.0, 30.0)
 
 
-@renamed(victim="target", concerns_one="affects_one_learner")
 @dataclass(frozen=True)
 class Fault:
     """A scheduled fault that begins ``at_seconds`` after the start of training and lasts ``seconds``."""
@@ -105,11 +92,7 @@ def choose(names: Sequence[str], syncer_shards: int = 1) -> tuple[tuple[str, str
     known = (*defaults, *_ON_REQUEST)
     chosen = set()
     for name in names:
-        if (resolved := _DEPRECATED.get(name, name)) != name:
-            warnings.warn(
-                f"The fault {name!r} is deprecated. Injecting {resolved!r} instead.", FutureWarning, stacklevel=2
-            )
-        kind, colon, target = resolved.partition(":")
+        kind, colon, target = name.partition(":")
         resolved = kind + colon + _TARGET_ALIASES.get(target, target)
         if syncer_shards > 1 and kind in NETWORK_KINDS:
             raise ConfigError(f"The network fault {name!r} requires --syncer-shards 1.")
@@ -145,7 +128,3 @@ def fault_schedule(
 def _shuffled_rounds(generator: random.Random, kinds: Sequence[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     while True:
         yield from generator.sample(kinds, len(kinds))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

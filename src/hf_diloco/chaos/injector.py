@@ -13,10 +13,9 @@ from typing import Any
 
 import psutil
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault
-from hf_diloco.processes.guard import is_launcher
+from hf_diloco.processes.tree import is_launcher
 from hf_diloco.report.fault_labels import display_name
 from hf_diloco.storage import events
 
@@ -48,7 +47,6 @@ class InjectedFault:
         )
 
 
-@renamed(happened="injected", look="poll", do="inject", undo="revert", weather="networks", say="log")
 class FaultInjector:
     """Injects faults into a running job according to a schedule. Several faults may be active at the same time.
 

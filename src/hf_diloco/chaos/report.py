@@ -32,13 +32,12 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.downtime import downtime, summary
 from hf_diloco.chaos.faults import NETWORK_KINDS
 from hf_diloco.chaos.injector import InjectedFault
@@ -264,7 +263,3 @@ def render(report: Mapping[str, Any]) -> Group:
 
 def _seconds(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f} s"
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

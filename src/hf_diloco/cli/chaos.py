@@ -6,12 +6,11 @@ import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from rich.console import Console
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.chaos.disk import DiskFaults
 from hf_diloco.chaos.faults import NETWORK_KINDS, Fault, choose, fault_schedule
 from hf_diloco.chaos.injector import FaultInjector
@@ -20,7 +19,8 @@ from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, ScriptArgs, 
 from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, training_command
+from hf_diloco.launcher.commands import Launcher, plan_launchers, training_command
+from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.local import LocalRun
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.display import Display
@@ -176,7 +176,3 @@ def _train(run: ChaosRun, settings: dict[str, Any], seconds: float, console: Con
     eval_loss = json.loads(metrics.read_text()).get("eval_loss") if metrics.exists() else None
     report = build_report(tape, run.injector.injected, accounts, survivors, seconds)
     return report | run.resources.report() | {"eval_loss": eval_loss}
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import ConfigError
 from hf_diloco.processes.accelerate_launch import substitute
 from hf_diloco.processes.guard import SHUTDOWN_VARIABLE, Guard
@@ -55,7 +54,3 @@ def guard(
         raise ConfigError(f"there is no program {command[0]!r} on PATH. Check the name, or give its full path.")
     command = substitute(command)
     raise typer.Exit(Guard(command, grace_seconds, on_leash=False, stopped_exit_code=stopped_exit_code).run())
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -21,8 +21,8 @@ from hf_diloco.launcher.run import Run
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.monitoring.display import Display
 from hf_diloco.monitoring.formatting import shorter
-from hf_diloco.monitoring.status import remember_resume_command
 from hf_diloco.processes.target import NOT_ATTACHABLE
+from hf_diloco.storage.resume_command import remember_resume_command
 
 _ray_option = partial(typer.Option, rich_help_panel="Ray cluster")
 

@@ -31,14 +31,5 @@ def main() -> None:
         sys.exit(1)
 
 
-def __getattr__(name: str) -> object:
-    """Build the Typer application lazily when ``app`` is first accessed."""
-    if name != "app":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from hf_diloco.cli.app import make_app
-
-    return make_app()
-
-
 if __name__ == "__main__":
     main()

@@ -9,17 +9,15 @@ import os
 import typing
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.cli.factories import import_factory
 from hf_diloco.cli.help import show_all_options
 from hf_diloco.config import TRANSPORT_VARIABLE, choose_transport
 from hf_diloco.core.factories import factory_names
 from hf_diloco.core.settings import ACCEPT_AUTO, AUTO, SyncerConfig, shown_default, without_auto
-from hf_diloco.launcher.commands import as_flags as as_flags
 from hf_diloco.launcher.config_file import job_defaults, resolve_defaults, run_settings
 from hf_diloco.launcher.job_options import NAMES, JobOptions
 
@@ -287,7 +285,3 @@ def _shown(default: Any) -> str | bool:
     return (
         False if default is None else ":".join(map(str, default if isinstance(default, tuple) else [default])).lower()
     )
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

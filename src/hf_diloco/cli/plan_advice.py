@@ -6,9 +6,9 @@ import shlex
 from collections.abc import Iterator
 from itertools import groupby
 
-from hf_diloco.cli.options import as_flags
 from hf_diloco.cli.plan_rows import LONG_SYNC_EVERY, cores, figures, size
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning
+from hf_diloco.launcher.commands import as_flags
 from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT
 from hf_diloco.simulate.forecast import Forecast
 from hf_diloco.simulate.merge_cost import SyncerCpu

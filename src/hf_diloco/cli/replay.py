@@ -22,7 +22,8 @@ from hf_diloco.core.settings import config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.run_date import RUN_DATE
 from hf_diloco.integrations.trainer.directories import REPLAY_OUTPUTS
-from hf_diloco.launcher.commands import Launcher, names_of_gpus, plan_launchers, shared_environment, training_command
+from hf_diloco.launcher.commands import Launcher, plan_launchers, shared_environment, training_command
+from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.supervisor import new_run_dir
 from hf_diloco.monitoring.formatting import shorter
 from hf_diloco.processes.child import Child, meaning

@@ -10,11 +10,10 @@ import math
 import typing
 from collections.abc import Iterable, Mapping
 from dataclasses import InitVar, dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.factories import is_factory_name, with_named_factories
 from hf_diloco.core.revisions import NEWEST_REVISION
 from hf_diloco.core.scalars import plain
@@ -632,7 +631,3 @@ def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[st
     copied = {name: _choices(source)[name] for name in names}
     explicit = {name: _read_argument(name, DEFAULTS[name] if value is None else value) for name, value in given.items()}
     return _from_choices(_choices(config) | copied | explicit)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Any
 
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.errors import ConfigError, JoinError, OtherRankError
-from hf_diloco.integrations.autoattach.hooks import install, program, reject
+from hf_diloco.integrations.autoattach.hooks import install, program
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.integrations.autoattach.seeding import seed_from_run
 from hf_diloco.integrations.shared.rank_store import is_first_rank
+from hf_diloco.integrations.shared.refusals import reject
 from hf_diloco.links.prestart import prestart_link
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, Target
@@ -23,7 +23,6 @@ from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, T
 _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_python", "quiet")
 
 
-@renamed_arguments(words="argv")
 def find_target(argv: Sequence[str]) -> Target:
     """Parse the training command, expanding ``{learner_id}``. Exit with an error if the program does not exist."""
     if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):

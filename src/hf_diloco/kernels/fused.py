@@ -17,7 +17,6 @@ import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.algorithm import codec, orthogonalize
 from hf_diloco.algorithm.arithmetic import Arithmetic, Term, exact_denormals
 from hf_diloco.algorithm.codec import BLOCK_VALUES, Encoded, Slabs
@@ -166,7 +165,6 @@ class FusedArithmetic(Arithmetic):
         self._run(run, size, [_Operand.of(encoded, size)], span_values=size)
         return torch.from_numpy(np.sqrt(squares[:-1]))
 
-    @renamed_arguments(room="buffer")
     def new_accumulator(self, fragment: Fragment, merge: str, buffer: Tensor | None) -> MergeAccumulator:
         return _FusedAccumulator(self, fragment, merge, buffer)
 

@@ -10,10 +10,8 @@ from typing import Any
 
 import msgspec
 
-from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.config_file import file_for_accelerate, read_config_file
-from hf_diloco.launcher.devices import names_of_gpus as names_of_gpus
 from hf_diloco.launcher.devices import visibility_variable
 from hf_diloco.links.port.route import join_address
 from hf_diloco.processes.guard import STANDBY
@@ -56,7 +54,6 @@ class AccelerateConfig(msgspec.Struct, frozen=True):
         return self.distributed_type in _ONE_PROCESS
 
 
-@renamed(words="accelerate_options")
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
     """Launch settings for one learner: its Accelerate config, process count and devices.
@@ -108,7 +105,6 @@ class Launcher:
         return {"ACCELERATE_USE_CPU": "true"}  # --cpu would start only one process
 
 
-@renamed_arguments(words="argv")
 def training_command(argv: Sequence[str | os.PathLike[str]], *, attach: bool = True) -> list[str]:
     """Convert a training command to script runner arguments. Raise `ConfigError` if the program does not exist."""
     command = [str(word) for word in argv]

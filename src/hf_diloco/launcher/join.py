@@ -9,9 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import AuthenticationError, DiLoCoError, UndeliveredWorkError
 from hf_diloco.launcher.commands import Launcher, describe_devices, shared_environment
@@ -238,7 +236,3 @@ class JoinedLearner:
         environment |= self._variables | as_variables(learner_id=self._learner_id) | launcher.environment
         name = f"Learner {self._learner_id}"
         return start_learner(name, launcher, self._script, log, environment, grace_seconds=self._grace_seconds)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

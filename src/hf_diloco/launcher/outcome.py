@@ -24,8 +24,12 @@ from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quali
 from hf_diloco.syncer.status.incidents import incident_lines
 from hf_diloco.syncer.status.machine_time import machine_time_line
 from hf_diloco.syncer.status.scores import last_evaluation_line
-from hf_diloco.syncer.status.shortfall import find_shortfall, left_out_remedy, name_learners, shortfall_lines
-from hf_diloco.syncer.status.shortfall import interrupted_learners as interrupted_learners
+from hf_diloco.syncer.status.shortfall import (
+    find_shortfall,
+    left_out_remedy,
+    name_learners,
+    shortfall_lines,
+)
 
 
 @dataclass(frozen=True, kw_only=True)

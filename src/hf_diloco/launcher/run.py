@@ -23,8 +23,9 @@ from hf_diloco.launcher.instructions import advertised_address
 from hf_diloco.launcher.job_options import JobOptions
 from hf_diloco.launcher.learner import as_variables, attach_variable
 from hf_diloco.launcher.local import LocalBackend
+from hf_diloco.launcher.outcome import RunResult
 from hf_diloco.launcher.reporter import LogReporter, Reporter
-from hf_diloco.launcher.supervisor import RunResult, Supervisor, new_run_dir
+from hf_diloco.launcher.supervisor import Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
 from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory

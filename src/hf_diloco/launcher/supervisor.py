@@ -19,8 +19,7 @@ from hf_diloco.core.factories import factory_names
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.launcher.commands import CLI, as_flags, syncer_environment
 from hf_diloco.launcher.learner import as_variables
-from hf_diloco.launcher.outcome import RunResult as RunResult
-from hf_diloco.launcher.outcome import caveats, cleanup_advice, model_line, progress_lines
+from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, model_line, progress_lines
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.learner_ids import LearnerIds

@@ -12,7 +12,8 @@ from typing import Protocol
 
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes.causes import Cause, Relevance, is_on_full_disk, signal_cause
-from hf_diloco.processes.child import KILLED, NODE_LOST, meaning
+from hf_diloco.processes.child import NODE_LOST, meaning
+from hf_diloco.processes.learner_processes import KILLED
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogTail
 from hf_diloco.processes.target import NOT_ATTACHABLE

@@ -18,7 +18,6 @@ import torch
 from torch import Tensor
 
 from hf_diloco import timebase as time
-from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.arithmetic import exact_denormals
 from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
@@ -125,7 +124,6 @@ def _incompressible(num_bytes: int) -> Tensor:
     return as_payload(random.Random(0).randbytes(num_bytes))
 
 
-@renamed(last_words="state.final_messages", settle="complete_boundary", progress="state")
 class Exchange:
     """Manages the connection to the syncer, the background threads and the ``LearnerState``."""
 

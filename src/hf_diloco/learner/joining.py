@@ -10,12 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.algorithm.codec import as_exact_bf16
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.fragments import Fragment
@@ -323,7 +321,3 @@ def rpc_link(plugin: DiLoCoPlugin, incarnation: str) -> LearnerLink:
         return link(*locate(), with_fingerprint(token, shard.fingerprint), locate=locate)
 
     return ShardedLink(coordinator, connect)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 
 import hf_diloco
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
@@ -552,7 +551,6 @@ class Leader(Rank):
             loads_global=self.is_suspended and is_merged and self._ranks.is_idle,
         )
 
-    @renamed_arguments(for_good="permanently")
     def leave(
         self,
         reason: str,

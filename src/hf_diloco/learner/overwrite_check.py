@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.model.zero import is_zero
@@ -19,7 +17,6 @@ _MAX_SAMPLE, _MIN_SAMPLE = 512, 64  # values sampled per tensor; smaller samples
 _IN_A_ROW = 5
 
 
-@renamed(judge="are_merges_reverted")
 class OverwriteCheck:
     """Detects optimizers that revert merged updates, by comparing small samples of the weights without blocking.
 
@@ -78,7 +75,3 @@ def _sample(tensor: Tensor) -> Tensor | None:
     if not held.is_contiguous() or held.numel() < _MIN_SAMPLE:
         return None
     return held.view(-1)[:: -(-held.numel() // _MAX_SAMPLE)]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

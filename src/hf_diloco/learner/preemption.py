@@ -13,11 +13,10 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from torch.utils.data._utils import signal_handling
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.processes import lifecycle, tree
 
 logger = logging.getLogger(__name__)
@@ -175,7 +174,3 @@ def _on_sigterm(*_: object) -> None:
 def _announce_exit(pid: int) -> None:
     if _exiting is not None and os.getpid() == pid:
         _exiting[0] = 1
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -12,7 +12,6 @@ from functools import partial
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
@@ -48,7 +47,6 @@ def never() -> bool:
     return False
 
 
-@renamed(tell_evaluation="report_evaluation")
 class Rank:
     """One process of a learner. ``Leader`` and ``Follower`` call the methods of this class, which never calls theirs.
 

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.learner.step_hooks import around_steps, change_rates, restore_rates
 
 logger = logging.getLogger(__name__)
@@ -79,7 +78,3 @@ def exempt_from_warm_up(optimizer: Any, groups: Sequence[dict[str, Any]]) -> Non
     """End the current warm-up for those of ``groups`` that belong to the optimizer."""
     ids = set(map(id, groups))
     setattr(optimizer, _EXEMPT, {position for position, one in enumerate(optimizer.param_groups) if id(one) in ids})
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -9,11 +9,9 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import choose_transport
 from hf_diloco.errors import AuthenticationError, LearnerRefusedError, MessageError, UnsupportedError
 from hf_diloco.links.base import LinkDown, LinkEvent, LinkUp
@@ -232,7 +230,3 @@ class NetworkLearnerLink:
             self._in_use_since = self._in_use_since or time.monotonic()
             if time.monotonic() - self._in_use_since > self._timeout + _IN_USE_EXTRA_SECONDS:
                 raise LearnerRefusedError(ending.reason)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import choose_transport
 from hf_diloco.errors import UnsupportedError
 from hf_diloco.links.base import LinkEvent
@@ -144,7 +142,3 @@ class NetworkSyncerLinks:
         self._direct.join()
         self._socket.close()
         self._peers.inbox.clear()
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

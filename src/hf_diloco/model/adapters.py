@@ -59,9 +59,6 @@ def injected_adapter(model: Any) -> str | None:
     return _only_adapter(model, list(model.active_adapters())) if vars(model).get("_hf_peft_config_loaded") else None
 
 
-submodule_adapter_names = adapter_file_names  # the name in earlier releases
-
-
 def adapter_parameter_names(model: nn.Module) -> list[str]:
     """Return the names of the trainable parameters that PEFT has added to layers, anywhere in the model.
 

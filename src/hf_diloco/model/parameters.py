@@ -17,7 +17,6 @@ from torch.distributed.tensor import DTensor
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.arrival import overwrite_
 from hf_diloco.core.device_copies import has_streams, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
@@ -43,7 +42,6 @@ from hf_diloco.protocol.traits import FrozenTensor
 _WRAPPER_PREFIXES = ("_orig_mod.", "_checkpoint_wrapped_module.")  # torch.compile, activation checkpointing
 
 
-@renamed(constants="auxiliary_values", constants_digest="auxiliary_digest", load_constants="write_auxiliary")
 class ModelParameters:
     """Reads and updates the trainable parameters of a model, regardless of how the model is wrapped or sharded.
 

@@ -16,7 +16,6 @@ from rich.filesize import decimal
 
 from hf_diloco.monitoring.waste import waste_warnings
 from hf_diloco.storage.status_file import OVER, LastingSpike, LearnerStatus, Status, StatusLike, as_status
-from hf_diloco.syncer.status.findings import few_merges as few_merges
 from hf_diloco.syncer.status.scores import describe_score
 
 _MAX_NAMES = 4

@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.storage import events
-from hf_diloco.storage.tape import follow_events, whole_bytes
+from hf_diloco.storage.tape import follow_events
+from hf_diloco.storage.tape_parts import whole_bytes
 
 
-@renamed(new="poll")
 class Notices:
     """Watches an event tape, which may not exist yet, for warnings, rejected learners and lost progress.
 

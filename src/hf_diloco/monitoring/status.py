@@ -16,7 +16,6 @@ from hf_diloco.monitoring.formatting import plain_lines
 from hf_diloco.monitoring.periodic import PeriodicStatus
 from hf_diloco.monitoring.result import kept_model_lines
 from hf_diloco.storage import resume_command, status_file
-from hf_diloco.storage.resume_command import remember_resume_command as remember_resume_command
 from hf_diloco.storage.run_format import check_format
 from hf_diloco.storage.status_file import Status, as_status
 

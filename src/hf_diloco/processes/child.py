@@ -11,17 +11,14 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import psutil
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import lifecycle, tree
 from hf_diloco.processes.activity import Usage, usage_of
 from hf_diloco.processes.causes import Cause
 from hf_diloco.processes.guard import WAIT_FOR_WORK
-from hf_diloco.processes.learner_processes import KILLED as KILLED
 from hf_diloco.processes.memory_file import create_memory_file
 from hf_diloco.processes.output import LogTail, size_of
 
@@ -221,7 +218,3 @@ def meaning(code: int) -> str:
         return f"exit code {code}" if code <= 128 else f"killed by {signal.Signals(code - 128).name}"
     except ValueError:
         return f"exit code {code}"
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

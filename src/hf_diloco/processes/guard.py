@@ -27,7 +27,6 @@ from hf_diloco.processes import lifecycle, tree
 from hf_diloco.processes.activity import StallTimer, usage_of
 from hf_diloco.processes.learner_processes import LearnerProcesses
 from hf_diloco.processes.memory_file import create_memory_file
-from hf_diloco.processes.tree import is_launcher as is_launcher
 from hf_diloco.processes.watchdog import Watchdog
 
 _PR_SET_CHILD_SUBREAPER = 36

@@ -19,9 +19,8 @@ import sys
 import traceback
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes import tree
 from hf_diloco.processes.causes import Cause, Relevance, exception_cause
@@ -254,7 +253,3 @@ def _is_network_error(error: BaseException | None) -> bool:
         seen.add(id(error))
         error = error.__cause__ or error.__context__
     return False
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

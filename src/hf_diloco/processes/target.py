@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.errors import ConfigError
 
 RUNNER = "hf_diloco.integrations.runner"
@@ -47,7 +46,6 @@ class Target:
     attaches: bool = True
 
     @classmethod
-    @renamed_arguments(words="argv")
     def parse(cls, argv: Sequence[str]) -> Target:
         """Parse ``[--no-attach] (SCRIPT | -m MODULE | COMMAND) [ARGUMENT ...]`` without importing the program.
 

@@ -12,10 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.spans import Span, Spans, positions_of
-
-__getattr__ = moved_attributes(__name__)
 
 UNLIMITED = 1 << 52  # more positions or steps than any run has
 

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import Schedule
 
@@ -131,7 +129,6 @@ class Pace:
         return min(max(rounds, self._config.overlap_steps), limit)
 
 
-@renamed(keep_up="advance_to")
 @dataclass
 class Clock:
     """A learner's global step counter, which is identical on all ranks."""
@@ -154,7 +151,3 @@ class Clock:
     def advance_to(self, outer_step: int) -> None:
         """Advance the global step to ``outer_step``, without moving backwards or exceeding ``total_steps``."""
         self.global_step = max(self.global_step, min(outer_step, self.total_steps))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

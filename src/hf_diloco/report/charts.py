@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from plotly.graph_objects import Figure
 from plotly.subplots import make_subplots
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.report.fault_labels import label_of
 from hf_diloco.report.timeline import Incident, IncidentKind, StateSpan, Timeline
 
@@ -346,7 +345,3 @@ def _line(
         **time.x, y=values.astype(np.float32), name=name, mode="lines", line={"color": color, "width": width},
         row=row, col=1, **{"showlegend": False, **style},
     )  # fmt: skip
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

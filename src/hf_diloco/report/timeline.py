@@ -12,7 +12,6 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.catalog.scores import ScriptScore
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.protocol.ancestry import Fork
@@ -123,7 +122,6 @@ class _Learner:
     reset: Incident | None = None
 
 
-@renamed(spells="spans")
 @dataclass
 class Timeline:
     """The history of a run, with times in seconds since the first learner joined (excluding time while stopped)."""

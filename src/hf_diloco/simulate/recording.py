@@ -6,11 +6,10 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import UNSET, Struct
 
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.core.fragments import FragmentLayout
@@ -106,7 +105,6 @@ class LearnerProcess:
         return self.data_plan and self.data_plan._replace(script=tuple(itertools.chain.from_iterable(self.data)))
 
 
-@renamed(lives="processes", is_whole="is_complete", supplier="initializer")
 class Recording:
     """An event tape parsed for replay. Raises ``DiLoCoError`` if the tape has no merges or is inconsistent.
 
@@ -334,7 +332,3 @@ class Recording:
 
     def _on_finish(self, number: int, event: events.Finish) -> None:
         self.is_complete = not event.stopped
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

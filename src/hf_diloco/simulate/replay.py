@@ -18,7 +18,6 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.algorithm.grid import round_to_grid_
 from hf_diloco.algorithm.weighting import token_weight, update_weight
@@ -84,7 +83,6 @@ class _Learner:
     welcome: ms.Welcome | None = None  # with the settings that it uses now
 
 
-@renamed(supply="initial_model")
 class Replay:
     """Replays a recording with the given learner processes. ``on_merge`` is called after each verified merge."""
 

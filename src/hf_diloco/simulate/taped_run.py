@@ -7,18 +7,18 @@ import math
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.simulate.cluster import DECOUPLED, Cluster
 from hf_diloco.simulate.cluster_run import ClusterRun
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.storage import events
 from hf_diloco.storage.tape import Tape
 
@@ -112,7 +112,3 @@ def run_on_tape(cluster: Cluster, config: SyncerConfig, path: Path, *, seed: int
                 break
             yield run.outer_step
         record(**events.to_line(events.Finish(merges=run.participants.total(), stopped=False)))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

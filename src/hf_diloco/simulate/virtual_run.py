@@ -19,7 +19,6 @@ from torch import Tensor
 
 import hf_diloco
 from hf_diloco import timebase
-from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.algorithm.matrix_shapes import typical_width
 from hf_diloco.algorithm.rules import rule_of
@@ -32,17 +31,14 @@ from hf_diloco.protocol.syncer.damper import real_width
 from hf_diloco.protocol.syncer.link_policy import LinkPlan
 from hf_diloco.simulate.merge_cost import SyncerCpu
 from hf_diloco.simulate.real_size import Costs, RealSize
-from hf_diloco.simulate.virtual_learner import Model as Model
-from hf_diloco.simulate.virtual_learner import VirtualLearner as VirtualLearner
-from hf_diloco.simulate.virtual_network import Agenda, Worker
-from hf_diloco.simulate.virtual_network import Speed as Speed
+from hf_diloco.simulate.virtual_learner import Model, VirtualLearner
+from hf_diloco.simulate.virtual_network import Agenda, Speed, Worker
 from hf_diloco.simulate.virtual_syncer import VirtualSyncer
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.learners.admission import Admission
 
 
-@renamed(hear="receive")
 class VirtualRun(Agenda):
     """Simulates a syncer and one learner per model.
 

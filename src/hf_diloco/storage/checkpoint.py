@@ -20,7 +20,7 @@ import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import torch
@@ -28,7 +28,6 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.storage.files import NotWrittenError, checksum_of, flush, link_or_copy, undo_interrupted_replacements
@@ -306,7 +305,3 @@ def _save_tensors(path: Path, values: Mapping[str, Tensor]) -> None:
 
 def _checksum(path: Path) -> dict[str, Any]:
     return {"sha256": checksum_of(path), "size_bytes": path.stat().st_size}
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -15,11 +15,10 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.config import read_secret_file
 from hf_diloco.core.given_settings import changed_before_training, changed_on_resume, without_fixed_waits
 from hf_diloco.core.settings import (
@@ -394,7 +393,3 @@ class RunDirectory:
             return status_file.load_status(self.status)
         except (OSError, TypeError, ValueError):
             return {}
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

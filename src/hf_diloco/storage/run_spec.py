@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from hf_diloco._deprecated import moved_method, renamed
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
 from hf_diloco.core.revisions import REVISIONS
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
@@ -30,7 +29,6 @@ _MAX_SMALL_FRAGMENTS, _MIN_SMALL_FRAGMENT_PARAMETERS = 4, 1 << 17
 _OPTIONAL = ("training_key", "estimated_steps", "decay_share", "num_reopenings", "num_make_up_steps")
 
 
-@renamed(objection="rejection_reason", lengthen="extend")
 @dataclass
 class RunSpec:
     """What the learners of a run share: its settings, and the model, length, optimizer and data of the first learner.
@@ -49,8 +47,6 @@ class RunSpec:
     recipe: RecipeBatch | None = None  # With `recipe_learners`, syncer/learners/batch_choice.py keeps this up to date.
     # Extensions have added these steps to replace lost work, so they do not add to the planned tokens.
     num_make_up_steps: int = 0
-
-    rejection_reason = moved_method("RunSpec.rejection_reason", "syncer.learners.admission.rejection_reason")
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:

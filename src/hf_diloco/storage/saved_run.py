@@ -9,13 +9,12 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.catalog.catalog import Catalog
 from hf_diloco.catalog.migration import scores_in, with_stand_ins
@@ -175,7 +174,6 @@ def amend_latest(directory: RunDirectory, model: InitialModel) -> None:
     save_checkpoint(path.parent, outer_step, [("changed", state.changed)], meta, model.files, unchanged=unchanged)
 
 
-@renamed(terms="run_spec", constants="auxiliary_tensors")
 @dataclass(frozen=True)
 class SavedRun:
     """A loaded checkpoint of a run."""
@@ -554,7 +552,3 @@ class History:
     def ended(self) -> bool:
         """Whether the run has ended, either because training completed or because all learners left permanently."""
         return self.final or (self.started and bool(self.gone_learners) and not self.known_learners)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -22,7 +22,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.events import TAPE_FORMAT, Event, Line, Warned, from_line, to_line
 from hf_diloco.storage.files import flush
-from hf_diloco.storage.tape_parts import whole_bytes as whole_bytes
+from hf_diloco.storage.tape_parts import whole_bytes
 
 logger = logging.getLogger(__name__)
 

@@ -10,12 +10,10 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from hf_diloco import timebase as time
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
@@ -26,7 +24,8 @@ from hf_diloco.protocol.syncer.damping_control import MergeMeasures
 from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
 from hf_diloco.protocol.syncer.member_states import LINKED, Connection
 from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.protocol.syncer.rounds import Action, Recovered, RetireLearner, Rounds
+from hf_diloco.protocol.syncer.roster import Recovered, RetireLearner
+from hf_diloco.protocol.syncer.rounds import Action, Rounds
 from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.storage import events
@@ -68,7 +67,6 @@ from hf_diloco.syncer.status.wait_report import WaitReport
 logger = logging.getLogger(__name__)
 
 
-@renamed(terms="run_spec", supply="initial_model", look_after_checkpoints="poll_checkpoints")
 class RunCoordinator:
     """Drives the merge protocol of one training run. Must only be used from the event loop thread.
 
@@ -720,7 +718,3 @@ class RunCoordinator:
             self._base_fetch.close()
         self._updates.owner.close()
         self._shards.close()
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

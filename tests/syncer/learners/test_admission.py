@@ -116,11 +116,6 @@ def test_length_keeps_its_unit():
         check_unit(RunSpec.from_first(SyncerConfig(), 0, hello()), SyncerConfig(), 2)
 
 
-def test_former_method_still_checks_a_learner():
-    with pytest.warns(DeprecationWarning, match="is deprecated"):
-        assert "5 steps" in RunSpec.from_first(SyncerConfig(), 0, hello()).objection(hello(5))
-
-
 def test_warning_about_the_rate_names_the_scale_in_effect():
     difference = Difference("peak learning rate", "0.005", "0.001", is_adopted=True)
     assert "uses the run's. --lr-scale then multiplies it by 0.5." in difference_warning(1, difference, 0.5)

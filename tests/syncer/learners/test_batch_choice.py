@@ -12,7 +12,8 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Notice
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.storage.saved_run import History, latest_run
 from hf_diloco.syncer.history.recipe_position import stored_recipe_step
 from hf_diloco.syncer.learners.batch_choice import BatchChoice

@@ -5,7 +5,8 @@ from simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

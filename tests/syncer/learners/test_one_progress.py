@@ -12,7 +12,8 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.simulate.virtual_run import Speed, VirtualRun
+from hf_diloco.simulate.virtual_network import Speed
+from hf_diloco.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Any
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.shared import refusals
 from hf_diloco.integrations.shared.joined import has_joined, until_joined
-from hf_diloco.integrations.shared.joined import mark_joined as mark_joined
 from hf_diloco.integrations.shared.lookahead import chosen_stage, joins_later, trains_later
-from hf_diloco.integrations.shared.refusals import reject as reject
+from hf_diloco.integrations.shared.refusals import reject
 from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
 from hf_diloco.libraries import private_names
 from hf_diloco.processes.target import ATTACHED, NO_ATTACH

@@ -16,7 +16,6 @@ from typing import Any
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.readers.batch import Batch
@@ -74,11 +73,6 @@ def check_token(plugin: DiLoCoPlugin) -> None:
         read_token(plugin.read_token())
 
 
-@renamed(is_by_epochs="position.is_by_epochs", schedule_step="position.schedule_step")
-@renamed(has_state_to_save="shutdown.has_state_to_save")
-@renamed(
-    told_to_stop="stop_requested", progress="data.epoch_tracker", **{name: f"shutdown.{name}" for name in _IN_SHUTDOWN}
-)
 class Membership:
     """Manages the participation of a learner in a run, from joining to leaving.
 

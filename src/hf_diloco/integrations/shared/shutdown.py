@@ -9,7 +9,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import NoReturn
 
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.integrations.shared.data_session import DataSession
@@ -115,7 +114,6 @@ class Shutdown:
                 stacklevel=3,
             )
 
-    @renamed_arguments(for_good="permanently")
     def leave(self, reason: str, *, permanently: bool = True, is_early_stop: bool = False) -> None:
         """Send the unmerged steps to the syncer and disconnect. The model keeps its local parameters."""
         self.has_ended = True

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.integrations.shared.results import RECORD, locked, priority
 from hf_diloco.integrations.trainer.directories import KEPT_BEST, is_assigned, run_marker, take_hidden
@@ -40,8 +39,6 @@ _NOT_LINKED = re.compile(
 _IN_RUN_DIRECTORY = ("tape.jsonl", "token", "certificate.pem")
 _IN_RESULT_DIRECTORY = (RECORD, "config.json", "adapter_config.json")
 _CLOCK_SLACK_SECONDS = 2.0  # start times of processes and modification times of files are rounded
-
-__getattr__ = moved_attributes(__name__)
 
 
 def process_started_ns() -> float:

@@ -14,7 +14,8 @@ import ray
 from hf_diloco.launcher.ray.agent import Agent, Endpoint, Request
 from hf_diloco.launcher.ray.placement import Placement
 from hf_diloco.processes.causes import Cause
-from hf_diloco.processes.child import KILLED, NODE_LOST
+from hf_diloco.processes.child import NODE_LOST
+from hf_diloco.processes.learner_processes import KILLED
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.processes.output import LogTail, size_of
 

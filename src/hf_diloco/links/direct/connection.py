@@ -17,13 +17,12 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from socket import socket
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import MessageError
 from hf_diloco.links.direct.flow_control import STATUS, ReceiveWindow, SendWindow
@@ -326,7 +325,3 @@ def _parse(text: bytes | bytearray) -> Any:
         return json.loads(text)
     except (ValueError, RecursionError):
         raise StreamError("a message is not valid JSON") from None
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -12,9 +12,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
-
-from hf_diloco._deprecated import moved_attributes
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +119,3 @@ class Loop:
             callback(*args)
         except Exception:
             logger.exception("A callback failed in the connection event loop")
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

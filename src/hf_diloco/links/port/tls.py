@@ -11,9 +11,8 @@ import ipaddress
 import socket
 import ssl
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.errors import AuthenticationError, MessageError
 from hf_diloco.links.port.stream import StreamError, closing_on_error
 from hf_diloco.links.port.token import fingerprint
@@ -135,7 +134,3 @@ def _client_context() -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     return context
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.saved_work import SavedFragment, SentWork, Work
 
@@ -57,7 +56,6 @@ class Arrival:
     live: Any = None  # for an offer: the live parameters to compare
 
 
-@renamed(gives_up="discards_progress")
 @dataclass(eq=False)
 class AppliedVersion:
     """A fragment version that was applied to the model and must be acknowledged to the syncer with its checksum."""

@@ -31,7 +31,6 @@ class OperationKind(IntEnum):
     ADVANCE_CLOCK = 7  # advance the clock to the syncer's outer step, and leave the model as it is
     EVALUATE = 8  # evaluate the published values after this boundary
     MIX = 9  # payload: the published value, which is interpolated with the live one (local_mix)
-    KEEP_UP = ADVANCE_CLOCK  # deprecated alias
 
     @property
     def has_payload(self) -> bool:

@@ -16,9 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from enum import Flag, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.errors import LearnerRefusedError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
@@ -53,14 +52,6 @@ class _Reset(Flag):
 Action = ms.Message | SentUpdate | AuxiliarySnapshot | Arrival | PendingUpdate | AppliedVersion
 
 
-@renamed(
-    last_words="final_messages",
-    linked="link.is_up",
-    ever_linked="link.was_up",
-    **{name: f"link.{name}" for name in ("num_connections", "down_since")},
-    **{name: f"counters.{name}" for name in Counters.__dataclass_fields__},
-    settle="record_executed",
-)
 class LearnerState:
     """Tracks a learner's synchronization state and plans the operations to run between training steps.
 
@@ -655,7 +646,3 @@ class LearnerState:
         )
         fragment.last_sent = SentWork(ask.round, self.counters.work)
         return cut if cut.update.steps else fragment.encoded(None)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

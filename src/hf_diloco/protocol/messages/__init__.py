@@ -10,9 +10,8 @@ The modules of this package group the messages by job. Add a new message to its 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.protocol.messages.auxiliary import *
 from hf_diloco.protocol.messages.data import *
 from hf_diloco.protocol.messages.ending import *
@@ -44,7 +43,3 @@ class Send(NamedTuple):
 
     learner_ids: tuple[int, ...]
     message: Message
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import TrainingSpec
 from hf_diloco.protocol.syncer.members import Member
@@ -22,7 +21,6 @@ _MIN_RAMP_DIVISOR, _MAX_RAMP_DIVISOR = 16, 256
 _RECIPE_ADAPTER_DIVISOR = 48
 
 
-@renamed(hasten="expedite")
 class DueFragments(dict[int, int]):
     """A queue of the fragments that are due to be merged, mapped to the outer step of their next version.
 

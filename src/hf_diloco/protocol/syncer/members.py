@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.link_meter import LinkMeter
@@ -330,7 +329,6 @@ def combined_work(members: Iterable[Member]) -> CombinedWork:
     return CombinedWork.of({member.learner_id: member.tokens_per_second for member in members})
 
 
-@renamed(look="refresh")
 class Members(dict[int, Member]):
     """A mapping from learner id to ``Member`` for the run's learners, and those that departed most recently."""
 

@@ -16,9 +16,7 @@ import math
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from hf_diloco._deprecated import moved_attributes
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.length import RunLength, WorkDone
@@ -49,9 +47,7 @@ from hf_diloco.protocol.syncer.open_rounds import (
 from hf_diloco.protocol.syncer.possible_end import PossibleEnd
 from hf_diloco.protocol.syncer.publisher import Publisher
 from hf_diloco.protocol.syncer.rivals import Rivals
-from hf_diloco.protocol.syncer.roster import Recovered as Recovered
-from hf_diloco.protocol.syncer.roster import RetireLearner as RetireLearner
-from hf_diloco.protocol.syncer.roster import Roster
+from hf_diloco.protocol.syncer.roster import Recovered, RetireLearner, Roster
 from hf_diloco.protocol.syncer.shares import WorkShares
 from hf_diloco.protocol.syncer.standings import Standings
 from hf_diloco.protocol.syncer.start_gate import StartGate
@@ -613,7 +609,3 @@ class Rounds:
 
 def _is_leaving_or_delivering(member: Member) -> bool:
     return member.connection is Connection.LEAVING or (member.can_help and bool(member.to_merge))
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)

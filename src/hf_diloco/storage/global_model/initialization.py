@@ -10,7 +10,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed
 from hf_diloco.algorithm.codec import decode
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import DiLoCoError, MessageError
@@ -46,8 +45,6 @@ class MappedTensor(NamedTuple):
         return out
 
 
-@renamed(constants="auxiliary.tensors", settle="auxiliary.finish", average_buffers="auxiliary.finish")
-@renamed(settled="auxiliary.changed", has_new_buffers="auxiliary.changed")
 class InitialModel:
     """Collects the model's fragments, auxiliary state and files from a learner."""
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from hf_diloco._deprecated import renamed, renamed_arguments
 from hf_diloco.algorithm import recipe
 from hf_diloco.algorithm.arithmetic import Arithmetic, Term
 from hf_diloco.algorithm.arrival import rebased
@@ -91,7 +90,6 @@ def apply_journaled(
     return None
 
 
-@renamed(settle="reset_to_published")
 class GlobalState:
     """Stores the global parameters and outer momentum of every fragment as flat fp32 CPU tensors.
 
@@ -220,7 +218,6 @@ class GlobalState:
         self.versions[fragment_index], self.digests[fragment_index] = result.version, result.digest
         self.merged[fragment_index].update(result.merged)
 
-    @renamed_arguments(room="buffer")
     def new_accumulator(
         self, fragment_index: int, buffer: Tensor | None = None, *, is_diverged: bool = False
     ) -> MergeAccumulator:

@@ -20,7 +20,8 @@ from hf_diloco.storage.mirror.store import open_mirror
 from hf_diloco.storage.mirror.upload import Uploader
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
-from hf_diloco.storage.tape import Tape, whole_bytes
+from hf_diloco.storage.tape import Tape
+from hf_diloco.storage.tape_parts import whole_bytes
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco._deprecated import renamed_arguments
 from hf_diloco.core.model_notes import NOTES_FILE, ModelNotes, ModelPart
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage.checkpoint import check_plain_name, replace_directory
@@ -34,7 +33,6 @@ _WEIGHT_ENDINGS = (".safetensors", ".safetensors.index.json", ".bin", ".bin.inde
 Shapes = Mapping[str, Sequence[int]]
 
 
-@renamed_arguments(constants="auxiliary")
 def export_model(
     values: Mapping[str, Tensor],
     auxiliary: Mapping[str, Tensor],

@@ -5,10 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from hf_diloco import timebase as time
-from hf_diloco._deprecated import moved_attributes, renamed
 from hf_diloco.core.encodings import format_of
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
@@ -105,7 +103,6 @@ def refusal_event(learner_id: int, update: ms.Update, verdict: Verdict) -> event
     )
 
 
-@renamed(judge="classify")
 class Updates:
     """Tracks the updates of all open rounds and sends merge commands to the shard that owns each fragment.
 
@@ -312,7 +309,3 @@ class Updates:
             self._send_remote(fragment_index, command)
         else:
             self.owner.handle(command)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_attributes(__name__)
