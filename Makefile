@@ -64,8 +64,8 @@ suite-extended: venv-long  ## the long tests for which CI has no time; needs roo
 	$(RUN) pytest -m extended
 
 suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on the direct transport, and chaos on a mixed run
-	TESTS_TRANSPORT=direct $(RUN) pytest -n 2 --dist worksteal tests/cli/test_chaos.py tests/cli/test_replay_command.py \
-		$(addprefix tests/distributed/test_,faults.py syncer_kills.py shard_kills.py chaos_network.py)
+	TESTS_TRANSPORT=direct $(RUN) pytest -n 2 --dist worksteal tests/cli/test_chaos.py tests/cli/tools/test_replay_command.py \
+		$(addprefix tests/distributed/faults/test_,faults.py syncer_kills.py shard_kills.py chaos_network.py)
 	$(RUN) pytest -rP --show-capture=stdout tests/cli/check_mixed_chaos.py
 
 suite-old-tapes: $(STAMP)  ## record runs with earlier releases and replay them; needs the git history

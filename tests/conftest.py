@@ -112,12 +112,12 @@ def reset_sharding() -> Iterator[None]:
 def reset_learner_setup() -> Iterator[None]:
     """Forget the assigned ids and the warnings about a learner's setup, which are meant to last for a process."""
     yield
-    if unattached := sys.modules.get("hf_diloco.integrations.shared.unattached"):
+    if unattached := sys.modules.get("hf_diloco.integrations.shared.setup.unattached"):
         unattached.watch.end()
         unattached.watch = unattached.UnattachedWatch()
-    if variables := sys.modules.get("hf_diloco.integrations.shared.variables"):
+    if variables := sys.modules.get("hf_diloco.integrations.shared.setup.variables"):
         variables._warn_once.cache_clear()
-    if learner_id := sys.modules.get("hf_diloco.integrations.shared.learner_id"):
+    if learner_id := sys.modules.get("hf_diloco.integrations.shared.setup.learner_id"):
         learner_id._assigned.clear()
 
 

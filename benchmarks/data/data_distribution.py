@@ -28,7 +28,7 @@ from hf_diloco.data.leases.ledger import DataLedger, DataState
 from hf_diloco.data.readers.orders import epoch_order
 from hf_diloco.protocol.data_records import DataSpec, StepData
 from hf_diloco.protocol.messages import DataReport, DataRequest
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.members import Member
 
 NUM_LEARNERS = 8
 STEP_SIZE = 4096

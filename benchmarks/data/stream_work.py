@@ -37,7 +37,7 @@ from hf_diloco.data.readers.files.reader import FileReader
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.protocol.data_records import FILE_SIZE, DataSpec, FileList, FileWant, StepData, file_key, rest_of_file
 from hf_diloco.protocol.messages import DataReport, DataRequest
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.members import Member
 
 NUM_READERS = 8
 DOCUMENTS_PER_BLOCK = 4

@@ -30,12 +30,12 @@ import torch.distributed as dist
 from learner_memory import NUM_TENSORS, ROW_SIZE, ZeroSyncer, resident_bytes
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
-from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.ranks.agreement import ranks_of_this_learner
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.simulate.plan import Needs
+from hf_diloco.tools.simulate.plan import Needs
 
 MAX_PINNED = 1.0
 MAX_HOST = 6.0

@@ -33,15 +33,15 @@ import torch
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.algorithm.codec import digest, encoded_size
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.links.base import Received, SyncerLinks
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
-from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.ending import SaveFinal
-from hf_diloco.protocol.syncer.open_rounds import MergeRound
+from hf_diloco.protocol.syncer.ending.stages import SaveFinal
+from hf_diloco.protocol.syncer.merging.open_rounds import MergeRound
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
-from hf_diloco.simulate.plan import Needs
 from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.tools.simulate.plan import Needs
 
 NUM_TENSORS = 96
 ROW_SIZE = 1024

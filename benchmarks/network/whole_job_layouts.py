@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from hf_diloco import SyncerConfig
-from hf_diloco.simulate.job_time import job_seconds
-from hf_diloco.simulate.plan import Needs, Site
+from hf_diloco.tools.simulate.job_time import job_seconds
+from hf_diloco.tools.simulate.plan import Needs, Site
 
 DOWNLOAD_FACTOR = 5  # how much faster a home downloads than it uploads
 

@@ -37,12 +37,12 @@ from whole_job_layouts import DOWNLOAD_FACTOR, LAYOUTS, Layout, Outcome, Stay, p
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.simulate.plan import PAYLOAD_FRACTION
-from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_learner import Model
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.storage.run_spec import layout_of
+from hf_diloco.tools.simulate.plan import PAYLOAD_FRACTION
+from hf_diloco.tools.simulate.real_size import RealSize
+from hf_diloco.tools.simulate.virtual_learner import Model
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 GRID_STEPS = (200, 600, 2000, 6000)
 GRID_UPLOAD_STEPS = (10, 60, 260, 700, 1700)

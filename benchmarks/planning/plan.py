@@ -37,8 +37,8 @@ import psutil
 import torch
 
 from hf_diloco import Run, SyncerConfig
-from hf_diloco.simulate.plan import Needs, Site
 from hf_diloco.storage.checkpoint import checkpoints_by_step
+from hf_diloco.tools.simulate.plan import Needs, Site
 
 TOLERANCE = 0.1
 WIDTH = 1024

@@ -20,8 +20,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 
 from hf_diloco import SyncerConfig
-from hf_diloco.simulate.cluster import DATA_PARALLEL, DECOUPLED, ELASTIC, STREAMING, Cluster
-from hf_diloco.simulate.cluster_run import ClusterRun, measure
+from hf_diloco.tools.simulate.cluster import DATA_PARALLEL, DECOUPLED, ELASTIC, STREAMING, Cluster
+from hf_diloco.tools.simulate.cluster_run import ClusterRun, measure
 
 FAILURES = {
     "chip_hours_between_failures": 365.25 * 24, "chips_per_slice": 1024, "step_seconds": (4.0,), "elastic": True,

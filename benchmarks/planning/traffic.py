@@ -23,12 +23,12 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.simulate.forecast import Forecast, Script
-from hf_diloco.simulate.merge_cost import SyncerCpu
-from hf_diloco.simulate.plan import OWNED, PAYLOAD_FRACTION, SPOT, Site
-from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.forecast import Forecast, Script
+from hf_diloco.tools.simulate.merge_cost import SyncerCpu
+from hf_diloco.tools.simulate.plan import OWNED, PAYLOAD_FRACTION, SPOT, Site
+from hf_diloco.tools.simulate.real_size import RealSize
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 sys.path.append(str(Path(__file__).parents[1] / "network"))
 from whole_job_virtual import StandIn

@@ -26,8 +26,8 @@ from workloads.tasks import TASKS
 
 from hf_diloco import SyncerConfig
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 CONTEXT, VOCABULARY, WIDTH, LORA_RANK = 8, 128, 96, 4
 LEARNING_RATE = 4e-3
@@ -102,7 +102,7 @@ def loss_of(model: nn.Module, rows: Tensor) -> Tensor:
 
 
 class Learner:
-    """Implements :class:`hf_diloco.simulate.virtual_learner.Model`."""
+    """Implements :class:`hf_diloco.tools.simulate.virtual_learner.Model`."""
 
     def __init__(self, setup: Setup, learner_id: int, seed: int, num_steps: int) -> None:
         self.model = build_model(seed, setup.has_lora)

@@ -39,7 +39,7 @@ from torch import Tensor
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer import members
+from hf_diloco.protocol.syncer.membership import members
 from hf_diloco.storage import saver
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.run_directory import RunDirectory

@@ -25,11 +25,11 @@ from pathlib import Path
 from scripted_learners import ScriptedLearners
 
 from hf_diloco import SyncerConfig
-from hf_diloco.model.shapes import trained_shapes
-from hf_diloco.simulate.plan import Needs
+from hf_diloco.learner.model.shapes import trained_shapes
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import layout_of
 from hf_diloco.syncer.service import Syncer
+from hf_diloco.tools.simulate.plan import Needs
 
 
 def run_syncer(directory: Path, model: str, num_learners: int, turns: int) -> None:

@@ -130,9 +130,9 @@ def serve(run_dir: Path, num_learners: int, num_merges: int) -> None:
 
 def replay(run_dir: Path, num_learners: int) -> None:
     """Replay the run as `hf-diloco replay` does, which verifies the digest of every merge."""
-    from hf_diloco.simulate.recording import Recording
-    from hf_diloco.simulate.replay import Replay
     from hf_diloco.storage.tape import read_events
+    from hf_diloco.tools.simulate.recording import Recording
+    from hf_diloco.tools.simulate.replay import Replay
 
     links, verified = ScriptedLinks(num_learners, lambda: None), iter(range(1, sys.maxsize))
     recording = Recording(read_events(run_dir / "tape.jsonl"))

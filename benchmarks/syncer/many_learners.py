@@ -15,8 +15,8 @@ import torch
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 MAX_GROWTH = 1.5
 NUM_STEPS = 6

@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 import psutil
 
-from hf_diloco.chaos.network import isolate
+from hf_diloco.tools.chaos.network import isolate
 
 ADDRESS = "10.77.0.1:29600"
 NUM_FRAGMENTS = 24
@@ -86,7 +86,7 @@ def learn(learner_id: int, token: Path, num_parameters: int, done: threading.Eve
 
     from hf_diloco import DiLoCoPlugin
     from hf_diloco.learner.leader import Leader
-    from hf_diloco.model.parameters import ModelParameters
+    from hf_diloco.learner.model.parameters import ModelParameters
 
     torch.set_num_threads(1)
     model = torch.nn.ParameterList(torch.zeros(num_parameters // NUM_FRAGMENTS) for _ in range(NUM_FRAGMENTS))

@@ -136,8 +136,8 @@ def serve_on_network(options: argparse.Namespace) -> None:
 
 
 def estimate(options: argparse.Namespace) -> float:
-    from hf_diloco.simulate.merge_cost import SyncerCpu
-    from hf_diloco.simulate.plan import Needs
+    from hf_diloco.tools.simulate.merge_cost import SyncerCpu
+    from hf_diloco.tools.simulate.plan import Needs
 
     needs = Needs(shapes_of(options), config_of(options), options.learners)
     seconds = needs.cpu_seconds(SyncerCpu())

@@ -4,7 +4,8 @@
 
 The times on one and two threads are measured, and need idle cores. Those on more threads are computed: each stage of
 the step gives its measured tasks to the first free thread, and what runs between the stages stays serial. That leaves
-out the limits of the memory's bandwidth and of Python's lock. simulate/merge_cost.py takes its constants from here.
+out the limits of the memory's bandwidth and of Python's lock.
+tools/simulate/merge_cost.py takes its constants from here.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.kernels.fused import FusedArithmetic
+from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.rules.default import MIN_RATE_FACTOR
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.revisions import NEWEST_REVISION
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
-from hf_diloco.kernels.fused import FusedArithmetic
-from hf_diloco.kernels.pool import Pool
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
 

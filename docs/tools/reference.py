@@ -16,9 +16,9 @@ from hf_diloco.cli.app import make_app
 from hf_diloco.cli.help import COMMAND_GROUPS
 from hf_diloco.core.settings import MAY_CHANGE, PRESETS, shown_default
 from hf_diloco.launcher.commands import as_flags
-from hf_diloco.monitoring.metrics import METRICS
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.monitoring.metrics import METRICS
 
 DOCS = Path(__file__).parents[1]
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from hf_diloco.errors import DiLoCoError
     from hf_diloco.integrations.accelerate import DiLoCo
     from hf_diloco.integrations.shared.recipe_step import recipe_step
-    from hf_diloco.integrations.trainer.checkpoints import last_checkpoint
+    from hf_diloco.integrations.trainer.saving.checkpoints import last_checkpoint
     from hf_diloco.integrations.transformers import DiLoCoCallback
     from hf_diloco.launcher.outcome import RunResult
     from hf_diloco.launcher.ray.backend import RayBackend
@@ -34,7 +34,7 @@ _HOMES = {
     "Run": "hf_diloco.launcher.run",
     "RunResult": "hf_diloco.launcher.outcome",
     "SyncerConfig": "hf_diloco.core.settings",
-    "last_checkpoint": "hf_diloco.integrations.trainer.checkpoints",
+    "last_checkpoint": "hf_diloco.integrations.trainer.saving.checkpoints",
     "recipe_step": "hf_diloco.integrations.shared.recipe_step",
     "shard_dataset": "hf_diloco.data.partition.datasets",
     "DiLoCoError": "hf_diloco.errors",
@@ -61,7 +61,7 @@ _GUESSES = ("diloco", "dilococallback", "dilococonfig", "dilocooptimizer", "dilo
 
 def __getattr__(name: str) -> Any:
     if name in _INTEGRATIONS and os.environ.get("HF_DILOCO_SYNCER"):
-        importlib.import_module("hf_diloco.integrations.shared.unattached").watch.start()
+        importlib.import_module("hf_diloco.integrations.shared.setup.unattached").watch.start()
     if name in _HOMES:
         with _private_names():
             return getattr(importlib.import_module(_HOMES[name]), name)

@@ -5,11 +5,11 @@ import torch
 from support.outer_steps import OuterSteps
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
+from hf_diloco.algorithm.kernels.fused import FusedArithmetic
+from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.rules.retired import measure_balance, relative_rank
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.kernels.fused import FusedArithmetic
-from hf_diloco.kernels.pool import Pool
 
 pytestmark = pytest.mark.fast
 

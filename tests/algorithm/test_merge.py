@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_diloco.algorithm.codec import Encoded, slabs
+from hf_diloco.algorithm.kernels import recorded_arithmetic
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.weighting import token_weight
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.kernels import recorded_arithmetic
 
 pytestmark = pytest.mark.fast
 

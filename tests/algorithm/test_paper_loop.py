@@ -8,8 +8,8 @@ import torch
 from torch.nn import functional
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

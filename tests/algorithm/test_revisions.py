@@ -11,7 +11,7 @@ from hf_diloco.core.given_settings import changed_before_training, changed_on_re
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.messages import Formats, Hello, Version
-from hf_diloco.protocol.syncer.link_policy import LinkSteps, plan_links
+from hf_diloco.protocol.syncer.transfers.link_policy import LinkSteps, plan_links
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.run_spec import RunSpec
 

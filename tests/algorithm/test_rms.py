@@ -11,12 +11,12 @@ from torch.nn.functional import normalize
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.kernels.fused import FusedArithmetic
+from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.rules.base import Context
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.kernels.fused import FusedArithmetic
-from hf_diloco.kernels.pool import Pool
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.messages import Hello, Version
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.run_spec import RunSpec

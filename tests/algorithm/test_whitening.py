@@ -8,6 +8,8 @@ from support.merge_scenarios import stored
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.kernels import recorded_arithmetic
+from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.matrix_shapes import typical_width
 from hf_diloco.algorithm.merged_update import MergedUpdate
 from hf_diloco.algorithm.rules.base import Context
@@ -15,8 +17,6 @@ from hf_diloco.algorithm.rules.retired import RmsRevision3
 from hf_diloco.algorithm.threads import run_tasks
 from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.kernels import recorded_arithmetic
-from hf_diloco.kernels.pool import Pool
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
 

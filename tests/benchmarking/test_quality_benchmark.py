@@ -13,8 +13,8 @@ from support.benchmark_runs import BENCHMARKS
 
 from hf_diloco.algorithm import orthogonalize
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.simulate.merge_cost import SyncerCpu
-from hf_diloco.simulate.plan import Needs, Site
+from hf_diloco.tools.simulate.merge_cost import SyncerCpu
+from hf_diloco.tools.simulate.plan import Needs, Site
 
 pytestmark = pytest.mark.fast
 

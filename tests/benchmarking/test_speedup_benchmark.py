@@ -6,7 +6,7 @@ import re
 import pytest
 from support.benchmark_runs import BENCHMARKS
 
-from hf_diloco.simulate.forecast import MEASURED_EFFICIENCIES, efficiency_range
+from hf_diloco.tools.simulate.forecast import MEASURED_EFFICIENCIES, efficiency_range
 
 pytestmark = pytest.mark.fast
 

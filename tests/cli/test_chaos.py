@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.children import Process
 
-from hf_diloco.chaos.faults import KINDS
+from hf_diloco.tools.chaos.faults import KINDS
 
 TRAIN = Path(__file__).parent / "launched.py"
 

@@ -7,16 +7,16 @@ import pytest
 from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
-from hf_diloco.monitoring.disk_space import cleanup_lines
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import write_status
+from hf_diloco.syncer.monitoring.disk_space import cleanup_lines
 
 pytestmark = pytest.mark.distributed
 
 
 def test_run_stays_finished_after_the_advised_deletion(tmp_path, monkeypatch):
     restored = []
-    monkeypatch.setattr("hf_diloco.cli.syncer.restore_if_empty", lambda _, mirror: restored.append(mirror))
+    monkeypatch.setattr("hf_diloco.cli.commands.syncer.restore_if_empty", lambda _, mirror: restored.append(mirror))
     directory = RunDirectory(tmp_path / "my run")
     for path in (directory.model, directory.checkpoints, directory.journal, directory.hourly):
         path.mkdir(exist_ok=True)

@@ -9,7 +9,7 @@ import torch
 
 import hf_diloco as library
 from hf_diloco.cli.app import COMMANDS
-from hf_diloco.cli.syncer import parse_listen
+from hf_diloco.cli.commands.syncer import parse_listen
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port import handshake

@@ -11,9 +11,8 @@ import torch
 from support.faulty_links import FaultyHub
 from support.stored_runs import RUNS, contents, unpack
 
-from hf_diloco.cli.syncer import _serve
+from hf_diloco.cli.commands.syncer import _serve
 from hf_diloco.core.settings import config_from_dict
-from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.rollback import all_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run, run_at_step
@@ -22,6 +21,7 @@ from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.service import Syncer
+from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
 

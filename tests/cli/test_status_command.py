@@ -9,9 +9,9 @@ import time
 
 import pytest
 
-from hf_diloco.monitoring.status import statuses
 from hf_diloco.storage.resume_command import remember_resume_command
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.monitoring.status import statuses
 
 pytestmark = pytest.mark.fast
 

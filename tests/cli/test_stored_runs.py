@@ -14,7 +14,6 @@ from support.stored_runs import FIXTURES, RELEASES, RUNS, contents, training_scr
 
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.report.page import short
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import RUN_FORMAT, check_format, upgrade_metadata
@@ -22,6 +21,7 @@ from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.status.accounting import Account
+from hf_diloco.tools.report.page import short
 
 NUM_STEPS = {"b697e99": 120, "2546aff": 120}
 BY_EPOCHS = RELEASES[2:]  # their number of steps depends on the learners' speeds

@@ -32,8 +32,8 @@ AUTOATTACH = "integrations/autoattach/"
 TRAINING = "conformance/test_training.py"
 RESULTS = "conformance/test_results.py"
 RANDOMNESS = "conformance/test_randomness.py"
-LOADERS = "integrations/test_custom_loaders.py"
-LENGTH = "integrations/test_run_length.py"
+LOADERS = "integrations/data/test_custom_loaders.py"
+LENGTH = "integrations/recipe/test_run_length.py"
 ADAPTER = "integrations/test_adapter.py"
 PROCESSES = "processes/test_nested.py"
 
@@ -51,7 +51,7 @@ REVERTS = {
         TRAINER + "user_files.py", "if not (link.exists() or is_r", "if False and (is_r", RESULTS, "up_to_date"
     ),
     "results: weight shards are kept": Revert(
-        TRAINER + "outputs.py", "changed |= {", "set() and {", "integrations/test_outputs.py", "index"
+        TRAINER + "outputs.py", "changed |= {", "set() and {", "integrations/saving/test_outputs.py", "index"
     ),
     "best model: the global model is evaluated": Revert(
         TRAINER + "evaluation.py", "stack.enter_context(member.learner.published())", "pass", RESULTS, "best and 9"
@@ -72,7 +72,7 @@ REVERTS = {
         TRAINER + "adapter.py", "self._end_epoch()", "False", TRAINING, "many"
     ),
     "progress: it drives any scheduler": Revert(
-        SHARED + "schedules.py", "if self._states and", "if False and", "integrations/test_schedules.py", "torch"
+        SHARED + "schedules.py", "if self._states and", "if False and", "integrations/recipe/test_schedules.py", "torch"
     ),
     "progress: rejected steps do not count": Revert(
         "data/leases/ledger.py",

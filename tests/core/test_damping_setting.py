@@ -9,7 +9,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.core.given_settings import changed_on_resume, minimal_settings
 from hf_diloco.core.settings import config_from_stored, config_to_dict
 from hf_diloco.errors import ConfigError
-from hf_diloco.monitoring.algorithm import announce_algorithm
+from hf_diloco.syncer.monitoring.algorithm import announce_algorithm
 
 pytestmark = pytest.mark.fast
 

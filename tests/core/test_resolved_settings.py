@@ -25,9 +25,9 @@ from hf_diloco.core.settings import (
     given_settings,
     shown_default,
 )
-from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.syncer.monitoring.algorithm import announce_algorithm
 
 pytestmark = pytest.mark.fast
 

@@ -9,7 +9,7 @@ import torch
 
 from cuda_emulator import streams
 from hf_diloco.core import device_copies
-from hf_diloco.model import parameters, snapshots
+from hf_diloco.learner.model import parameters, snapshots
 
 sys.path += [str(Path(__file__).parents[1] / name) for name in ("gpu", "integrations")]
 import test_transfers

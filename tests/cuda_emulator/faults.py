@@ -12,7 +12,9 @@ import os
 import sys
 
 _LIBRARIES = {"cuda_emulator", "torch", "contextlib", "functools"}
-_FORWARDS_STEPS = "hf_diloco.learner.step_hooks"  # An optimizer's own faults belong to whoever called its step.
+_FORWARDS_STEPS = (
+    "hf_diloco.learner.optimizer.step_hooks"  # An optimizer's own faults belong to whoever called its step.
+)
 
 
 def _is_skipped(module):

@@ -43,9 +43,9 @@ from hf_diloco.protocol.learner.local_fragment import AppliedVersion, Arrival, P
 from hf_diloco.protocol.learner.operations import OperationKind
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.pace import Clock
-from hf_diloco.protocol.syncer.ending import SaveFinal
-from hf_diloco.protocol.syncer.open_rounds import MergeRound
-from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.ending.stages import SaveFinal
+from hf_diloco.protocol.syncer.membership.roster import Recovered
+from hf_diloco.protocol.syncer.merging.open_rounds import MergeRound
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec

@@ -7,7 +7,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.protocol.data_records import DataFault, DataSpec, StepData
 from hf_diloco.protocol.messages import DataReport, DataRequest
-from hf_diloco.protocol.syncer.members import Member, Members
+from hf_diloco.protocol.syncer.membership.members import Member, Members
 
 pytestmark = pytest.mark.fast
 

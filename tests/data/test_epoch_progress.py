@@ -9,7 +9,7 @@ from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.protocol.data_records import DataSpec, StepData
 from hf_diloco.protocol.messages import DataReport
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.protocol.syncer.members import Members
+from hf_diloco.protocol.syncer.membership.members import Members
 
 pytestmark = pytest.mark.fast
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from support.children import wait_until
 
-from hf_diloco.cli.evict import evict
+from hf_diloco.cli.commands.evict import evict
 
 pytestmark = pytest.mark.distributed
 

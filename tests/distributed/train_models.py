@@ -13,7 +13,7 @@ from train_ranks import end_of_ranks
 from train_tiny import Pace
 
 from hf_diloco import DiLoCoCallback, shard_dataset
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
 
 
 def main() -> None:

@@ -11,8 +11,8 @@ import yaml
 import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.cli.app import COMMANDS, make_app
-from hf_diloco.monitoring.metrics import METRICS
 from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.monitoring.metrics import METRICS
 
 pytestmark = pytest.mark.fast
 

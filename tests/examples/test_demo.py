@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.storage.tape import read_tape
 
 pytestmark = [pytest.mark.examples, pytest.mark.long, pytest.mark.alone]

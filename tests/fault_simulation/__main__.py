@@ -103,7 +103,7 @@ def parse_seeds(text: str) -> list[int | str]:
 
 def report_checks(num_applied: Counter[str], num_seeds: int) -> bool:
     """Print the share of the seeds to which each check has applied, and return whether all shares suffice."""
-    from fault_simulation.applicability import MIN_SHARE, Check
+    from fault_simulation.checks.applicability import MIN_SHARE, Check
 
     shares = {check.value: num_applied[check.value] / num_seeds for check in Check}
     for name, share in shares.items():

@@ -87,7 +87,7 @@ REVERTS = {
     ),
     "a rollback to the best model deletes it": (
         "best model:",
-        Edit("catalog/scores.py", "_step_of_model(one) <= outer_step", "one.global_step < outer_step"),
+        Edit("storage/catalog/scores.py", "_step_of_model(one) <= outer_step", "one.global_step < outer_step"),
     ),
     "a full disk deletes the best model": (
         "best model:",
@@ -109,7 +109,7 @@ REVERTS = {
             "saved.facts.incarnation, ancestry=ancestry, scores=saved.facts.scores)",
         ),
         Edit(
-            "catalog/catalog.py",
+            "storage/catalog/catalog.py",
             "if weights in one.written_for]",
             'if weights in one.written_for or (weights and "branch" in one.path.parts '
             "and weights.step < one.weights.step and weights.incarnation <= one.weights.incarnation)]",
@@ -117,7 +117,7 @@ REVERTS = {
     ),
     "the report counts undone steps": (
         "report:",
-        Edit("report/timeline.py", "self._ledger.remove_merged(removed, are_lost=are_lost)", "pass"),
+        Edit("tools/report/timeline.py", "self._ledger.remove_merged(removed, are_lost=are_lost)", "pass"),
     ),
 }
 
@@ -133,7 +133,7 @@ MUTATIONS = {
     "final updates are dropped": (
         "without a cause",
         Edit(
-            "protocol/syncer/answers.py",
+            "protocol/syncer/merging/answers.py",
             "if update.steps == 0 or update.tokens == 0:",
             "if update.steps == 0 or update.tokens == 0 or phase is RunPhase.DRAINING:",
         ),
@@ -141,7 +141,7 @@ MUTATIONS = {
     "a learner is set aside halfway, regardless of its link": (
         "cause: the link",
         Edit(
-            "protocol/syncer/standings.py",
+            "protocol/syncer/membership/standings.py",
             "if self._has_slow_link(member) and member.throughput.is_settled:",
             "if member.learner_id == 1 and self._workload.share_left(member) < 0.5 and self._substitutes(member, now):",
         ),
@@ -155,7 +155,7 @@ MUTATIONS = {
     ),
     "a delivery that is rejected twice gets no answer": (
         "wait:",
-        Edit("protocol/syncer/departures.py", 'verdict._replace(action="reset")', "verdict"),
+        Edit("protocol/syncer/ending/departures.py", 'verdict._replace(action="reset")', "verdict"),
     ),
     "a reset keeps the buffers": (
         "buffer:",
@@ -163,8 +163,8 @@ MUTATIONS = {
     ),
     "a checkpoint brings back undone buffers": (
         "buffer:",
-        Edit("protocol/syncer/auxiliary_handover.py", " or ancestry.has_left_out(run_key, hello.resumed_at)", ""),
-        Edit("protocol/syncer/auxiliary_handover.py", " or has_forked else", " else"),
+        Edit("protocol/syncer/auxiliary/handover.py", " or ancestry.has_left_out(run_key, hello.resumed_at)", ""),
+        Edit("protocol/syncer/auxiliary/handover.py", " or has_forked else", " else"),
     ),
     "the schedule stops at 80 %": (
         "schedule:",

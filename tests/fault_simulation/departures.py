@@ -8,13 +8,13 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from fault_simulation.applicability import Check, applies
+from fault_simulation.checks.applicability import Check, applies
 from fault_simulation.scheduler import Process, current_process, scheduler
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.departure import Departure
 from hf_diloco.protocol.learner.life_cycle import Leaving
 from hf_diloco.protocol.learner.state import LearnerState
-from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
+from hf_diloco.protocol.syncer.faults.detection import FaultDetector, Verdict
 from hf_diloco.protocol.syncer.rounds import Rounds
 
 

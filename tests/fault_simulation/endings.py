@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from fault_simulation.checks import check_run, expect
+from fault_simulation.checks.marks import check_run, expect
+from fault_simulation.checks.results import check_result
 from fault_simulation.faults import slow_down
 from fault_simulation.network import Quality, network
-from fault_simulation.result_checks import check_result
 from fault_simulation.scenario import BATCH_SIZE, DEFAULTS, Scenario
 from fault_simulation.scheduler import scheduler
 from fault_simulation.services import hf_diloco

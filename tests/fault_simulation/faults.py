@@ -10,10 +10,10 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 
-from fault_simulation import mirror_checks
+from fault_simulation.checks import mirrors as mirror_checks
+from fault_simulation.checks.results import check_result
 from fault_simulation.disk import ROOT, disk, used_bytes
 from fault_simulation.network import network
-from fault_simulation.result_checks import check_result
 from fault_simulation.scenario import LONG_RUN_STEPS, log_uniform
 from fault_simulation.scheduler import Process, scheduler
 from fault_simulation.services import Service, hf_diloco

@@ -26,7 +26,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerState
 
-from fault_simulation.best_models import Evaluated, bits_of
+from fault_simulation.checks.best_models import Evaluated, bits_of
 from fault_simulation.network import network
 from fault_simulation.optimizer import AdamW, Rates, shape
 from fault_simulation.problem import descend, loss_of
@@ -37,16 +37,16 @@ from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.shared import membership
 from hf_diloco.integrations.shared.position import checkpoint_position, recipe_position, resumed
-from hf_diloco.integrations.shared.rescue import saving_on_failure
+from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.scores import current_score, current_weights
-from hf_diloco.integrations.trainer.checkpoints import protect_checkpoints, saved_position
+from hf_diloco.integrations.trainer.saving.checkpoints import protect_checkpoints, saved_position
 from hf_diloco.integrations.trainer.stage import EvaluationStage
 from hf_diloco.learner import joining
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.protocol.messages import Score, ScriptEvaluated, WeightsId
 from hf_diloco.protocol.pace import Clock
 from hf_diloco.protocol.schedule import BatchCounter, StepSpec
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS
+from hf_diloco.protocol.syncer.membership.members import IDLE_SECONDS
 
 _SAVE_TOTAL_LIMIT = 2
 _WATCHDOG_SECONDS = 600.0  # until the launcher kills a learner that hangs

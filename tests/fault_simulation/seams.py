@@ -37,15 +37,15 @@ from fault_simulation.store import StoreFileSystem
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.links.learner_end import NetworkLearnerLink
 from hf_diloco.links.syncer_end import NetworkSyncerLinks
-from hf_diloco.monitoring.display import Display
 from hf_diloco.storage.global_model.state import GlobalState
+from hf_diloco.syncer.monitoring.display import Display
 
 _LAZY_MODULES = ("syncer.service", "syncer.shards.network")  # the commands import these when they run
 
 # Polling ten times a second through steps of two minutes would take nearly all of the CPU time. These intervals are
 # therefore stretched to the given number of steps. No timeout or deadline is changed.
 _POLLING_STEPS = {
-    "cli.stop:_POLL_SECONDS": 1.0,
+    "cli.commands.stop:_POLL_SECONDS": 1.0,
     "data.leases.cursor:_POLL_SECONDS": 0.2,
     "learner.exchange:_RECEIVE_SECONDS": 1.0,
     "learner.exchange:_PAUSE_SECONDS": 0.5,
@@ -97,9 +97,9 @@ def install() -> None:
                     setattr(module, key, substitutes[id(value)])
                 elif isinstance(value, type) and value.__bases__ == (threading.Thread,):
                     value.__bases__ = (threads.Thread,)
-    replace("cli.syncer:StartingPort", lambda *_: contextlib.ExitStack())  # would open a real port
-    replace("cli.syncer:_watch", lambda *_: None)  # draws the live table
-    replace("cli.syncer:_logging_to", lambda *_: contextlib.nullcontext())
+    replace("cli.commands.syncer:StartingPort", lambda *_: contextlib.ExitStack())  # would open a real port
+    replace("cli.commands.syncer:_watch", lambda *_: None)  # draws the live table
+    replace("cli.commands.syncer:_logging_to", lambda *_: contextlib.nullcontext())
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
     replace("processes.heartbeat:_MainThreadProbe", lambda: None)  # inspects the native thread
     replace("links.port.learner_ids:_lock", threads.ModuleLock())

@@ -15,20 +15,20 @@ from typing import NamedTuple
 import torch
 
 from fault_simulation import endings, seams
-from fault_simulation.auxiliary_checks import check_auxiliary
-from fault_simulation.cause_checks import check_causes
-from fault_simulation.checks import check_run
+from fault_simulation.checks.auxiliary import check_auxiliary
+from fault_simulation.checks.causes import check_causes
+from fault_simulation.checks.exports import check_exports
+from fault_simulation.checks.marks import check_run
+from fault_simulation.checks.mirrors import check_mirror
+from fault_simulation.checks.results import check_best_models, check_result, ending_began_at
+from fault_simulation.checks.schedules import check_schedule
 from fault_simulation.departures import departures
-from fault_simulation.export_checks import check_exports
 from fault_simulation.faults import draw_faults
-from fault_simulation.mirror_checks import check_mirror
-from fault_simulation.result_checks import check_best_models, check_result, ending_began_at
 from fault_simulation.scenario import OUT_OF_MARKS, Scenario, draw_scenario, with_more_marks
-from fault_simulation.schedule_checks import check_schedule
 from fault_simulation.scheduler import current_process, scheduler
 from fault_simulation.threads import Thread
 from fault_simulation.world import World
-from hf_diloco.protocol.syncer.members import RETURN_SECONDS
+from hf_diloco.protocol.syncer.membership.members import RETURN_SECONDS
 from hf_diloco.storage.events import Leave
 from hf_diloco.storage.tape import read_events
 

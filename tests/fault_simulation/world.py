@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from fault_simulation.best_models import Promises
+from fault_simulation.checks.best_models import Promises
 from fault_simulation.departures import departures
 from fault_simulation.disk import ROOT, disk
 from fault_simulation.network import network

@@ -17,10 +17,10 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard
 
-from hf_diloco.learner.agreement import ranks_of_this_learner
-from hf_diloco.learner.optimizer_state import OptimizerState
-from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.optimizer.state import OptimizerState
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
+from hf_diloco.learner.ranks.agreement import ranks_of_this_learner
 from hf_diloco.protocol.schedule import Schedule
 
 NUM_STEPS = 3

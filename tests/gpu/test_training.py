@@ -71,7 +71,7 @@ def test_large_fragments_are_read_one_at_a_time(run, monkeypatch):
 def test_pinned_memory_stays_bounded_when_all_fragments_are_due(run, monkeypatch, record_property):
     block_bytes, num_copies = 32 << 10, 2  # a block holds one of the 24 fragments
     monkeypatch.setattr("hf_diloco.protocol.learner.copy_budget.MAX_PINNED_BYTES", num_copies * block_bytes)
-    monkeypatch.setattr("hf_diloco.protocol.syncer.flow._MIN_WINDOW_BYTES", 0)
+    monkeypatch.setattr("hf_diloco.protocol.syncer.transfers.flow._MIN_WINDOW_BYTES", 0)
     model = make_model()
     model.resize_token_embeddings(5000, mean_resizing=False)
     run = run(num_fragments=24, sync_every=SyncerConfig.sync_every)  # the default, which wants a merge at every step

@@ -10,13 +10,13 @@ from host_waits import host_waits
 from support.watched_model import WatchedModel
 from trainers import make_model
 
-from hf_diloco.cli import device_check
-from hf_diloco.cli.doctor import doctor
+from hf_diloco.cli.commands import device_check
+from hf_diloco.cli.commands.doctor import doctor
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.integrations.shared.late_loss import LateLoss
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.fast
 
@@ -141,7 +141,7 @@ def test_digest_matches_cpu():
 
 
 def test_doctor_checks_each_device(capsys, monkeypatch):
-    monkeypatch.setattr("hf_diloco.cli.doctor._transfer", lambda: ("transfer", "not part of this test", ""))
+    monkeypatch.setattr("hf_diloco.cli.commands.doctor._transfer", lambda: ("transfer", "not part of this test", ""))
     with contextlib.suppress(typer.Exit):  # this machine may be short of disk space
         doctor()
     lines = [line for line in capsys.readouterr().out.splitlines() if " device " in line]
@@ -151,7 +151,7 @@ def test_doctor_checks_each_device(capsys, monkeypatch):
 
 def test_doctor_reports_mismatch_between_device_and_cpu(monkeypatch):
     monkeypatch.setattr(
-        "hf_diloco.model.parameters.upload", lambda part, device: part.to(device) + (device.type != "cpu")
+        "hf_diloco.learner.model.parameters.upload", lambda part, device: part.to(device) + (device.type != "cpu")
     )
     _, finding, remedy = next(device_check.check_devices())
     assert "differs from the CPU after applying" in finding

@@ -4,8 +4,8 @@ import contextlib
 
 import torch
 
-from hf_diloco.learner.optimizer_state import OptimizerState
-from hf_diloco.learner.script_rate import ScriptRate
+from hf_diloco.learner.optimizer.script_rate import ScriptRate
+from hf_diloco.learner.optimizer.state import OptimizerState
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.learner.position import Position
 from hf_diloco.protocol.length import Unit

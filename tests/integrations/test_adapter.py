@@ -16,7 +16,7 @@ from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 from hf_diloco import DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.overrides import Override
-from hf_diloco.integrations.trainer.checkpoints import saved_position
+from hf_diloco.integrations.trainer.saving.checkpoints import saved_position
 
 pytestmark = pytest.mark.fast
 

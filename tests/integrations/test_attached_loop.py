@@ -23,7 +23,7 @@ from hf_diloco import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop import attached
 from hf_diloco.integrations.loop.length import inferred_length
-from hf_diloco.integrations.shared import refusals
+from hf_diloco.integrations.shared.setup import refusals
 from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.protocol.messages import Update
 

@@ -41,7 +41,7 @@ def test_each_method_is_wrapped_at_most_once(run, monkeypatch):
 
 def test_only_the_adapter_writes_trainers_counters_and_control():
     writers = set()
-    for path in Path(adapter.__file__).parent.glob("*.py"):
+    for path in Path(adapter.__file__).parent.rglob("*.py"):
         attributes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Attribute)]
         if any(isinstance(node.ctx, ast.Store) and STEERING.fullmatch(ast.unparse(node)) for node in attributes):
             writers.add(path.name)

@@ -12,8 +12,8 @@ from accelerate.commands.config.config_args import load_config_from_file
 from typer.testing import CliRunner
 
 from hf_diloco import Run
-from hf_diloco.cli import join, syncer
 from hf_diloco.cli.app import make_app
+from hf_diloco.cli.commands import join, syncer
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.commands import plan_launchers
 from hf_diloco.launcher.config_file import job_defaults, learner_settings, read_config_file

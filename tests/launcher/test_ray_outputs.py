@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.shared.results import Result, staged
+from hf_diloco.integrations.shared.saving.results import Result, staged
 from hf_diloco.launcher.ray import outputs
 from hf_diloco.launcher.ray.outputs import Output, Workspace, download, newest
 

@@ -10,12 +10,12 @@ from rich.console import Console
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher import local, supervisor
 from hf_diloco.launcher.commands import plan_launchers
-from hf_diloco.monitoring.display import Display
 from hf_diloco.processes.lifecycle import Failure
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import LearnerStatus, Status
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.monitoring.display import Display
 
 pytestmark = pytest.mark.fast
 

@@ -27,9 +27,9 @@ from transformers.modeling_outputs import CausalLMOutput
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.learner.agreement import OneRank, SeveralRanks
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.stored import checksum
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.stored import checksum
+from hf_diloco.learner.ranks.agreement import OneRank, SeveralRanks
 
 NUM_FRAGMENTS = 8  # the embedding is larger than an eighth: split by rows
 ZERO_CONFIG = {

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from support.children import DEADLINE_SECONDS
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.learner.agreement import Control, OneRank, Operation, OperationKind, Plan, SeveralRanks
+from hf_diloco.learner.ranks.agreement import Control, OneRank, Operation, OperationKind, Plan, SeveralRanks
 
 pytestmark = pytest.mark.fast
 

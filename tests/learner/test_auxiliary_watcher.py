@@ -8,7 +8,7 @@ from peft import LoraConfig, get_peft_model
 from support.watched_model import WatchedModel
 from torch import nn
 
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.fast
 

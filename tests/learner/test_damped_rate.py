@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hf_diloco.learner.damped_rate import obstacle_of
-from hf_diloco.learner.step_hooks import around_steps
-from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.learner.warm_up import warm_up
+from hf_diloco.learner.optimizer.damped_rate import obstacle_of
+from hf_diloco.learner.optimizer.step_hooks import around_steps
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
+from hf_diloco.learner.optimizer.warm_up import warm_up
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.schedule import Schedule
 

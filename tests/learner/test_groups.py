@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.learner.groups import choose_interface, new_gloo_group
+from hf_diloco.learner.ranks.groups import choose_interface, new_gloo_group
 
 pytestmark = pytest.mark.fast
 

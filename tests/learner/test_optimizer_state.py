@@ -9,11 +9,11 @@ import torch
 from support.quantized_adam import AdamW8bit, OpaqueMoment, QuantizedMoment
 
 from hf_diloco.algorithm.optimizer_summary import SummaryLayout
-from hf_diloco.learner.agreement import OneRank
-from hf_diloco.learner.optimizer_state import OptimizerState
-from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.model.adam_state import flat_blocks
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.adam_state import flat_blocks
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.optimizer.state import OptimizerState
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
+from hf_diloco.learner.ranks.agreement import OneRank
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast

@@ -6,8 +6,8 @@ from torch import nn
 from transformers.optimization import Adafactor
 
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.learner.overwrite_check import OverwriteCheck
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.optimizer.overwrite_check import OverwriteCheck
 
 pytestmark = pytest.mark.fast
 

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from support.children import DEADLINE_SECONDS
 
-from hf_diloco.learner import node_memory, scatter
+from hf_diloco.learner.ranks import node_memory, scatter
 
 pytestmark = pytest.mark.fast
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 from transformers import Adafactor
 
-from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.learner.warm_up import warm_up
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
+from hf_diloco.learner.optimizer.warm_up import warm_up
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT, Schedule
-from hf_diloco.protocol.syncer.rate_limit import RateLimit
+from hf_diloco.protocol.syncer.progress.schedules import RateLimit
 
 pytestmark = pytest.mark.fast
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from support.quantized_adam import AdamW8bit
 
-from hf_diloco.learner.second_beta import NUM_RESCALED_STEPS
-from hf_diloco.learner.step_scaling import StepScaling
+from hf_diloco.learner.optimizer.second_beta import NUM_RESCALED_STEPS
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast

@@ -10,8 +10,8 @@ from torch import nn
 from transformers import Adafactor
 
 from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.learner.warm_up import MOST_STEPS, has_optimizer_state, warm_up, warm_up_steps
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
+from hf_diloco.learner.optimizer.warm_up import MOST_STEPS, has_optimizer_state, warm_up, warm_up_steps
 from hf_diloco.protocol.schedule import Schedule
 
 pytestmark = pytest.mark.fast

@@ -9,7 +9,7 @@ from whole.in_process_world import World, make_model, parameters
 
 from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, config_to_dict, has_legacy_decay
 from hf_diloco.integrations.shared.training_spec import describe_training
-from hf_diloco.learner.weight_decay import scale_weight_decay
+from hf_diloco.learner.optimizer.weight_decay import scale_weight_decay
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 

@@ -17,13 +17,13 @@ from links_world import TOKEN, is_whole, payload_of, port_of, signed, syncer_wit
 from recorder import Recorder
 from support.children import DEADLINE_SECONDS, Process, wait_until
 
-from hf_diloco.cli import doctor
+from hf_diloco.cli.commands import doctor
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.links.base import LinkUp, Received
 from hf_diloco.links.port.route import PROXY_VARIABLE
 from hf_diloco.links.torch_rpc import SERVER_ROLE
-from hf_diloco.monitoring.status import ask_status
 from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.syncer.monitoring.status import ask_status
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 

@@ -15,10 +15,10 @@ from hf_diloco import DiLoCoPlugin
 from hf_diloco.errors import MessageError, SyncerUnreachableError
 from hf_diloco.launcher import join
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.links.port import handshake, starting, syncer_wait
 from hf_diloco.links.port.inquiry import ask
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
-from hf_diloco.model.parameters import ModelParameters
 
 pytestmark = pytest.mark.distributed
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import collections
 import functools
 import graphlib
 import re
@@ -24,15 +25,15 @@ LAYERS = (
     ("core", "libraries", "systems"),
     ("algorithm",),
     ("protocol",),
-    ("catalog", "config", "kernels", "processes"),
-    ("links", "model", "data"),
+    ("config", "processes"),
+    ("links", "data"),
     ("storage",),
     ("learner", "syncer"),
-    ("integrations", "simulate", "report"),
-    ("chaos", "monitoring"),
-    ("launcher",),
+    ("integrations",),
+    ("launcher", "tools"),
     ("cli",),
 )
+MAX_FILES_PER_FOLDER = 25
 MAY_IMPORT = {
     package: {below for lower in LAYERS[:height] for below in lower}
     for height, layer in enumerate(LAYERS)
@@ -40,8 +41,14 @@ MAY_IMPORT = {
 }
 IMPURE = ("time", "threading", "os", "logging", "torch.distributed", "socket", "subprocess", "asyncio", "random")
 MODULES = sorted(SOURCE.rglob("*.py"))
-PURE_PACKAGES = ("core", "algorithm", "protocol", "catalog", "data.leases")
-PURE_MODULES = [path for name in PURE_PACKAGES for path in sorted((SOURCE / name.replace(".", "/")).rglob("*.py"))]
+PURE_PACKAGES = ("core", "algorithm", "protocol", "storage.catalog", "data.leases")
+KERNELS = SOURCE / "algorithm" / "kernels"  # they compile code and run it in threads
+PURE_MODULES = [
+    path
+    for name in PURE_PACKAGES
+    for path in sorted((SOURCE / name.replace(".", "/")).rglob("*.py"))
+    if path.parent != KERNELS
+]
 
 
 @functools.cache
@@ -113,16 +120,22 @@ def test_state_machines_import_no_io_time_or_random_modules(path):
     assert not impure
     ours = {name.removeprefix("hf_diloco.") for name in imported_names(path) if name.startswith("hf_diloco.")}
     allowed = tuple(f"{package}." for package in (*PURE_PACKAGES, "errors"))
-    assert not {name for name in ours if not name.startswith(allowed)}
+    assert not {name for name in ours if not name.startswith(allowed) or name.startswith("algorithm.kernels.")}
+
+
+def test_no_folder_has_too_many_files():
+    paths = [*MODULES, *Path(__file__).parents[1].rglob("*.py")]
+    counts = collections.Counter(path.parent for path in paths)
+    assert [folder for folder, count in counts.items() if count > MAX_FILES_PER_FOLDER] == []
 
 
 def test_timeouts_do_not_use_the_wall_clock():
     """The wall clock can jump, so it is only used for timestamps, ages and outages, and by `doctor`."""
     found = {str(path.relative_to(SOURCE)) for path in MODULES if "time.time()" in path.read_text(encoding="utf-8")}
     assert found == {
-        "chaos/injector.py",
-        "cli/doctor.py",
-        "monitoring/status.py",
+        "tools/chaos/injector.py",
+        "cli/commands/doctor.py",
+        "syncer/monitoring/status.py",
         "processes/silence.py",
         "storage/status_file.py",
         "storage/tape.py",
@@ -149,7 +162,7 @@ def test_lightweight_modules_do_not_import_torch_or_transformers(code):
 
 
 def test_report_counts_tokens_without_importing_torch():
-    assert "torch" not in loaded_by("import hf_diloco.report.timeline")
+    assert "torch" not in loaded_by("import hf_diloco.tools.report.timeline")
 
 
 def test_guard_module_does_not_import_heavy_dependencies():

@@ -15,12 +15,12 @@ HERE = Path(__file__).parent
 # By the test that must fail, a source file, the text of the rule and its replacement.
 REVERTS = {
     "test_weak_machine_beside_the_syncer_does_not_displace_a_strong_one": (
-        "protocol/syncer/standings.py",
+        "protocol/syncer/membership/standings.py",
         "member.kept_up_to = _RETRIAL_SLOWDOWN * member.link_seconds_per_byte",
         "pass",
     ),
     "test_small_batch_beside_the_syncer_does_not_displace_a_large_one": (
-        "protocol/syncer/standings.py",
+        "protocol/syncer/membership/standings.py",
         "return has_tokens and has_steps",
         "return True",
     ),
@@ -34,7 +34,7 @@ REVERTS = {
 # These delay both runs of a pair alike, so only the pins can notice them.
 SLOWDOWNS = {
     "every step takes 30 % longer": (
-        "simulate/virtual_learner.py",
+        "tools/simulate/virtual_learner.py",
         "self.speed.vary(seconds, self._step_jitter)",
         "self.speed.vary(1.3 * seconds, self._step_jitter)",
     ),

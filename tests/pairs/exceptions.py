@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import NEGLIGIBLE_SHARE
-from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, relative_size
-from hf_diloco.protocol.syncer.members import IDLE_STEPS, RETURN_SECONDS
+from hf_diloco.protocol.syncer.membership.members import IDLE_STEPS, RETURN_SECONDS
+from hf_diloco.protocol.syncer.transfers.link_policy import SMALLEST_FORMAT, relative_size
 from hf_diloco.protocol.wait_reason import WaitReason
 from pairs.checks import TOLERANCE, Pair, excess_seconds, missing_own_work, missing_work
 from pairs.jobs import Machine

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from hf_diloco.protocol.syncer.link_policy import SMALLEST_FORMAT, relative_size
+from hf_diloco.protocol.syncer.transfers.link_policy import SMALLEST_FORMAT, relative_size
 
 MAX_SPEED_RATIO = 16
 MAX_UPLOAD_STEPS = 5000

@@ -16,11 +16,11 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
+from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
 from hf_diloco.protocol.wait_reason import WaitReason
-from hf_diloco.simulate.virtual_learner import VirtualLearner
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_learner import VirtualLearner
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 from pairs.jobs import SHARED, Incident, Job, Machine
 
 FRAGMENT_SIZE = 2048

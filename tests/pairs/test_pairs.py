@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from hf_diloco.protocol.syncer.link_policy import relative_size
+from hf_diloco.protocol.syncer.transfers.link_policy import relative_size
 from hf_diloco.protocol.wait_reason import WaitReason
-from hf_diloco.simulate import virtual_learner
+from hf_diloco.tools.simulate import virtual_learner
 from pairs.checks import broken_promises, problems_of, run_pair
 from pairs.exceptions import are_too_many, exception_for
 from pairs.jobs import Incident, Job, Machine, draw_pair, draw_pair_on_any_links

@@ -10,7 +10,7 @@ import pytest
 from support.children import wait_until
 
 from hf_diloco.integrations.autoattach import nested_launchers, turns
-from hf_diloco.integrations.shared import joined
+from hf_diloco.integrations.shared.setup import joined
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.target import NUM_RANKS, RUNNER
 

@@ -11,7 +11,7 @@ from hf_diloco.launcher.worker import Worker
 from hf_diloco.processes import lifecycle, watchdog
 from hf_diloco.processes.activity import StallTimer, Usage
 from hf_diloco.processes.child import Child
-from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
+from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
 
 SCRIPT = """
 import ctypes, os, signal, subprocess, sys, time

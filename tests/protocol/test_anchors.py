@@ -6,8 +6,8 @@ import pytest
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import NO_ROUND, Rebase, Version
-from hf_diloco.protocol.syncer.anchors import Anchors
-from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members, Request
+from hf_diloco.protocol.syncer.membership.members import HeldFragment, Member, Members, Request
+from hf_diloco.protocol.syncer.merging.anchors import Anchors
 
 pytestmark = pytest.mark.fast
 

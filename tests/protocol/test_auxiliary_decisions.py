@@ -11,8 +11,8 @@ from hf_diloco.protocol.learner.auxiliary_budget import AuxiliaryBudget
 from hf_diloco.protocol.learner.auxiliary_fetch import AuxiliaryFetch
 from hf_diloco.protocol.learner.auxiliary_outbox import AuxiliaryOutbox, AuxiliarySnapshot
 from hf_diloco.protocol.learner.local_fragment import LocalFragment
-from hf_diloco.protocol.syncer.auxiliary_acceptance import AuxiliaryAcceptance, Upload
-from hf_diloco.protocol.syncer.auxiliary_handover import RunValues, kept_in_reset, kept_on_joining
+from hf_diloco.protocol.syncer.auxiliary.acceptance import AuxiliaryAcceptance, Upload
+from hf_diloco.protocol.syncer.auxiliary.handover import RunValues, kept_in_reset, kept_on_joining
 
 pytestmark = pytest.mark.fast
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from hf_diloco.protocol.length import Count, LoopSteps, WorkDone
-from hf_diloco.protocol.syncer.clock_drift import ClockDrift
+from hf_diloco.protocol.syncer.progress.clock_drift import ClockDrift
 
 pytestmark = pytest.mark.fast
 

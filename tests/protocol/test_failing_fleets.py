@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from hf_diloco import SyncerConfig
-from hf_diloco.protocol.syncer.crashes import Crashes
-from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
-from hf_diloco.simulate.real_size import RealSize
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.protocol.syncer.membership.members import HeldFragment, Member, Members
+from hf_diloco.protocol.syncer.merging.crashes import Crashes
+from hf_diloco.tools.simulate.real_size import RealSize
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

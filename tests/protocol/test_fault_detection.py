@@ -5,7 +5,7 @@ import random
 import pytest
 
 from hf_diloco.protocol.messages import RoundId, Update, Version
-from hf_diloco.protocol.syncer.fault_detection import FaultDetector
+from hf_diloco.protocol.syncer.faults.detection import FaultDetector
 
 pytestmark = pytest.mark.fast
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import hf_diloco
-from hf_diloco.protocol.syncer.members import HeldFragment, Member
+from hf_diloco.protocol.syncer.membership.members import HeldFragment, Member
 
 pytestmark = pytest.mark.fast
 

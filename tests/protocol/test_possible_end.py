@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from hf_diloco.protocol.messages import AllMerged, MayEnd, Send, Version
-from hf_diloco.protocol.syncer.member_states import Activity, Instruction
-from hf_diloco.protocol.syncer.possible_end import PossibleEnd
+from hf_diloco.protocol.syncer.ending.possible_end import PossibleEnd
+from hf_diloco.protocol.syncer.membership.member_states import Activity, Instruction
 
 pytestmark = pytest.mark.fast
 

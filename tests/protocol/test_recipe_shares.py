@@ -12,9 +12,9 @@ from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.batch_scaling import Contributor, batch_growth, divide_batch, scaling_for
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import BatchCounter, Schedule, StepSpec
-from hf_diloco.protocol.syncer.due_fragments import DueFragments
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.protocol.syncer.merging.due_fragments import DueFragments
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

@@ -5,7 +5,7 @@ import pytest
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.length import Count, Tokens, WorkDone
-from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.membership.roster import Recovered
 from hf_diloco.protocol.syncer.rounds import Rounds
 
 pytestmark = pytest.mark.fast

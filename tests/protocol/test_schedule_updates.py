@@ -8,10 +8,10 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol.messages import Hello, ScheduleApplied
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.protocol.syncer.damper import Damper
-from hf_diloco.protocol.syncer.member_states import Event
-from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
-from hf_diloco.protocol.syncer.schedules import Schedules
+from hf_diloco.protocol.syncer.damping.damper import Damper
+from hf_diloco.protocol.syncer.membership.member_states import Event
+from hf_diloco.protocol.syncer.membership.members import HeldFragment, Member, Members
+from hf_diloco.protocol.syncer.progress.schedules import Schedules
 
 pytestmark = pytest.mark.fast
 

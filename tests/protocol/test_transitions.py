@@ -3,10 +3,10 @@
 import pytest
 
 from hf_diloco.protocol.learner.life_cycle import STAGE_TRANSITIONS, Stage, StageEvent
-from hf_diloco.protocol.syncer import member_states as states
-from hf_diloco.protocol.syncer.ending import RUN_TRANSITIONS, RunEvent, RunPhase
-from hf_diloco.protocol.syncer.member_states import Event
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.ending.stages import RUN_TRANSITIONS, RunEvent, RunPhase
+from hf_diloco.protocol.syncer.membership import member_states as states
+from hf_diloco.protocol.syncer.membership.member_states import Event
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.transitions import next_state
 
 pytestmark = pytest.mark.fast

@@ -44,7 +44,7 @@ REVERTS = {
         {"a branch completes the recipe": "curriculum:"},
     ),
     "a new process skips the step that a callback waits for": (
-        Edit("integrations/trainer/missed_steps.py", "self._awaited |= comparisons.equal", "pass"),
+        Edit("integrations/trainer/callbacks/missed_steps.py", "self._awaited |= comparisons.equal", "pass"),
         {"a branch completes the recipe": "phase:"},
     ),
     "SFTTrainer divides its loss by the mean number of labels": (

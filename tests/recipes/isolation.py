@@ -28,8 +28,10 @@ from fault_simulation.scheduler import Process, current_process, scheduler
 from hf_diloco import integrations
 from hf_diloco.integrations.autoattach import hooks
 from hf_diloco.integrations.loop import loaders
-from hf_diloco.integrations.shared import joined, lookahead, membership, refusals, saves
-from hf_diloco.integrations.trainer import directories
+from hf_diloco.integrations.shared import membership
+from hf_diloco.integrations.shared.saving import saves
+from hf_diloco.integrations.shared.setup import joined, lookahead, refusals
+from hf_diloco.integrations.trainer.saving import directories
 from hf_diloco.learner import joining
 
 _ENVIRONMENT = dict(os.environb)
@@ -109,7 +111,7 @@ def install() -> None:
         if name.startswith(integrations.__name__) and vars(module).get("atexit") is atexit:
             module.atexit = SimpleNamespace(register=_register, unregister=_unregister)
     # No two machines share a directory, and the simulated disk would not notice that closing a file releases its lock.
-    seams.replace("integrations.shared.results:_lock", lambda *_: True)
+    seams.replace("integrations.shared.saving.results:_lock", lambda *_: True)
     # These two only save time.
     imports._is_package_available = functools.cache(imports._is_package_available)
     lookahead._statements_after = functools.cache(lookahead._statements_after)

@@ -18,7 +18,7 @@ from safetensors.torch import load
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from hf_diloco.protocol.syncer.rate_limit import RateLimit
+from hf_diloco.protocol.syncer.progress.schedules import RateLimit
 from recipes import events
 from recipes.compare import Outcome, simulate
 from recipes.job import SCRIPTS, Job

@@ -12,10 +12,10 @@ import time
 from pathlib import Path
 from unittest.mock import patch
 
+from hf_diloco.cli.export import export
 from trainers import Run, adapter
 from transformers import TrainerCallback
 
-from hf_diloco.cli.export import export
 from hf_diloco.learner.leader import Leader
 from hf_diloco.syncer.status.scores import best_model_lines
 

@@ -11,16 +11,14 @@ import pytest
 import torch
 from made_up_run import MadeUpRun
 
-from hf_diloco.catalog.catalog import Catalog
-from hf_diloco.catalog.scores import Scores, ScriptScore, periodic_score
-from hf_diloco.cli.branch import branch
+from hf_diloco.cli.commands.branch import branch
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.errors import ConfigError, DiLoCoWarning
-from hf_diloco.monitoring.result import kept_model_lines
-from hf_diloco.monitoring.status import show_status
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage import evaluated, events
+from hf_diloco.storage.catalog.catalog import Catalog
+from hf_diloco.storage.catalog.scores import Scores, ScriptScore, periodic_score
 from hf_diloco.storage.checkpoint import checkpoints_by_step
 from hf_diloco.storage.evaluated import stored_in, stored_weights
 from hf_diloco.storage.files import NotWrittenError
@@ -34,6 +32,8 @@ from hf_diloco.storage.status_file import KeptModel, Status, write_status
 from hf_diloco.syncer.history.continuation import extended
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.history.resumption import Resumption
+from hf_diloco.syncer.monitoring.result import kept_model_lines
+from hf_diloco.syncer.monitoring.status import show_status
 from hf_diloco.syncer.status.offers import describe_catalog
 from hf_diloco.syncer.status.scores import best_model_lines
 

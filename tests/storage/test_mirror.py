@@ -12,7 +12,7 @@ from made_up_run import MadeUpRun
 from support.stored_runs import contents, unpack
 
 from hf_diloco import SyncerConfig
-from hf_diloco.cli.reset import reset
+from hf_diloco.cli.commands.reset import reset
 from hf_diloco.errors import ConfigError, DiLoCoError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.mirror import background

@@ -9,7 +9,6 @@ import pytest
 from made_up_run import MadeUpRun
 
 from hf_diloco.launcher.outcome import RunResult, caveats
-from hf_diloco.monitoring.formatting import spike_line
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.storage import tape
 from hf_diloco.storage.mirror.store import Store, checksum_of
@@ -20,6 +19,7 @@ from hf_diloco.storage.spike_checkpoint import read_spikes
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
+from hf_diloco.syncer.monitoring.formatting import spike_line
 
 pytestmark = pytest.mark.fast
 

@@ -5,7 +5,7 @@ from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.core.packing import pack_tensors
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.auxiliary_acceptance import Upload
+from hf_diloco.protocol.syncer.auxiliary.acceptance import Upload
 from hf_diloco.storage.global_model.auxiliary import AuxiliaryState
 
 pytestmark = pytest.mark.fast

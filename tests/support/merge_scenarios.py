@@ -12,10 +12,10 @@ import torch
 
 from hf_diloco.algorithm.codec import Encoded, digest, encode
 from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.kernels import recorded_arithmetic
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.revisions import REVISIONS
 from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
-from hf_diloco.kernels import recorded_arithmetic
 from hf_diloco.protocol.messages import Formats, Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
 

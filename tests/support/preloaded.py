@@ -37,7 +37,7 @@ LIBRARIES = (
     "cryptography.x509",
     "hf_diloco.integrations.transformers",
     "hf_diloco.integrations.accelerate",
-    "hf_diloco.cli.syncer",
+    "hf_diloco.cli.commands.syncer",
     "hf_diloco.syncer.service",
     "hf_diloco.links.learner_end",
     "transformers.models.llama.modeling_llama",
@@ -252,7 +252,7 @@ def prepare_descendant(command: list[str]) -> None:
     match command[1:]:
         case ["-m", "hf_diloco.processes.guard", *_]:
             descendants.replace_posix_spawn()
-        case ["-m", "hf_diloco.chaos.network", *_]:
+        case ["-m", "hf_diloco.tools.chaos.network", *_]:
             descendants.replace_exec("execv")
         case ["-m", "hf_diloco.processes.accelerate_launch", *options] if "--multi_gpu" in options:
             descendants.replace_popen()

@@ -14,22 +14,22 @@ WHOLE_RUNS = (
     "data/test_random_corpora.py",
     "integrations/",
     "pairs/",
-    "protocol/test_rounds_liveness.py",
-    "protocol/test_rounds_traces.py",
-    "simulate/",
+    "protocol/rounds/test_rounds_liveness.py",
+    "protocol/rounds/test_rounds_traces.py",
     "syncer/learners/test_one_progress.py",
+    "tools/simulate/",
     "whole/",
 )
 UNIT_TESTS_AMONG_THEM = (
-    "integrations/test_adapter_export.py",
-    "integrations/test_arguments.py",
-    "integrations/test_lookahead.py",
-    "simulate/test_plan.py",
+    "integrations/saving/test_adapter_export.py",
+    "integrations/setup/test_arguments.py",
+    "integrations/setup/test_lookahead.py",
+    "tools/simulate/test_plan.py",
 )
 SAMPLE_RUNS = (
     "conformance/test_accelerate_loops.py::test_no_trainer_script_matches_ddp",
-    "distributed/test_values.py::test_single_learner_matches_plain_training",
-    "integrations/test_accelerate_loop.py::test_single_learner_equals_plain_training",
+    "distributed/training/test_values.py::test_single_learner_matches_plain_training",
+    "integrations/loop/test_accelerate_loop.py::test_single_learner_equals_plain_training",
     "fault_simulation/test_simulation.py::test_runs_survive_random_faults_and_a_seed_repeats_its_schedule",
 )
 

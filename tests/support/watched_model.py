@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from hf_diloco.learner.agreement import OneRank
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.auxiliary.watcher import AuxiliaryWatcher
+from hf_diloco.learner.ranks.agreement import OneRank
 from hf_diloco.protocol.learner.link_state import LinkState
 
 

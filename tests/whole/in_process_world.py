@@ -15,8 +15,8 @@ from torch import nn
 
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.rank import never
-from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.syncer.service import Syncer
 

@@ -14,10 +14,10 @@ from support.children import DEADLINE_SECONDS
 from torch import nn
 
 from hf_diloco import DiLoCoPlugin
-from hf_diloco.learner.agreement import SeveralRanks
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.ranks.agreement import SeveralRanks
 
 MakeOptimizer = Callable[[Any], torch.optim.Optimizer]
 

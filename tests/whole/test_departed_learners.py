@@ -10,7 +10,7 @@ pytestmark = pytest.mark.fast
 
 
 def test_status_and_checkpoints_sum_up_departed_learners(tmp_path, monkeypatch):
-    monkeypatch.setattr("hf_diloco.protocol.syncer.members._MIN_DEPARTED", 1)
+    monkeypatch.setattr("hf_diloco.protocol.syncer.membership.members._MIN_DEPARTED", 1)
     world = RestartWorld(tmp_path, num_fragments=2, sync_every=4)
     staying = world.learner(0, steps=10_000)
     staying.join()

@@ -7,13 +7,13 @@ import pytest
 import torch
 from in_process_world import RestartWorld, World, make_model, parameters, train, wait_for_merges
 from sharded_world import ShardedWorld
-from simulate import test_replay
 from support.children import DEADLINE_SECONDS, wait_until
+from tools.simulate import test_replay
 from typer.testing import CliRunner
 
 from hf_diloco.cli.app import make_app
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerEvictedError
-from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
+from hf_diloco.protocol.syncer.faults.detection import FaultDetector, Verdict
 from hf_diloco.storage.tape import read_tape
 
 ENDLESS = 100_000

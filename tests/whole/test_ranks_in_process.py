@@ -51,7 +51,7 @@ def test_multi_rank_and_single_rank_learners_train_together(tmp_path: Path, wire
 
 def test_multi_rank_learner_loses_nothing_when_the_syncer_or_its_link_fails(tmp_path: Path, monkeypatch) -> None:
     # The model converges within a few steps of SGD, so a learner that a busy CPU delays has much larger updates.
-    monkeypatch.setattr("hf_diloco.protocol.syncer.fault_detection._OUTLIER_RATIO", float("inf"))
+    monkeypatch.setattr("hf_diloco.protocol.syncer.faults.detection._OUTLIER_RATIO", float("inf"))
     world = KillableWorld(tmp_path, seed=0, expected_learners=2, num_fragments=3, sync_every=4)
     enough = threading.Event()
     ranked = RankedLearner(world, 0, steps=ENDLESS, until=enough).start()

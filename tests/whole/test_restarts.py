@@ -15,11 +15,11 @@ from support.children import DEADLINE_SECONDS, wait_until
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.protocol.messages import Version
-from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import archive_newer_checkpoints, latest_run
 from hf_diloco.storage.tape import read_tape
 from hf_diloco.syncer.service import Syncer
+from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
 

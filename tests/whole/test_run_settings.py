@@ -9,9 +9,9 @@ from support.children import DEADLINE_SECONDS
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.protocol.syncer.flow import Flow
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.transfers.flow import Flow
 from hf_diloco.syncer.service import Syncer
 
 pytestmark = pytest.mark.fast

@@ -10,13 +10,13 @@ import pytest
 import torch
 from in_process_world import make_model, parameters
 from sharded_world import ShardedWorld
-from simulate import test_replay
 from support.children import wait_until
+from tools.simulate import test_replay
 
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.shards import fragments_of, owner_of
-from hf_diloco.protocol.syncer.link_policy import LinkSteps
-from hf_diloco.protocol.syncer.traffic import Traffic
+from hf_diloco.protocol.syncer.transfers.link_policy import LinkSteps
+from hf_diloco.protocol.syncer.transfers.traffic import Traffic
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal

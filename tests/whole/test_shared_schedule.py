@@ -8,13 +8,13 @@ import pytest
 import torch
 from in_process_world import RestartWorld, World, make_model, parameters, train
 from ranked import RankedLearner
-from simulate import test_replay
 from support.children import wait_until
+from tools.simulate import test_replay
 
 from hf_diloco.protocol.messages import SetSchedule
 from hf_diloco.protocol.schedule import Schedule
-from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.tape import read_events, read_tape
+from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
 

@@ -13,8 +13,8 @@ from workloads.methods import METHODS, base_digest, real_size
 from workloads.tasks import TASKS
 
 from hf_diloco.core.settings import SyncerConfig, config_from_dict
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 from runner.records import Measures
 from runner.standard_diloco import train_synchronously
 from runner.virtual import DampedMerges, load_global_model

@@ -18,8 +18,8 @@ from workloads.tasks import TASKS
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 from runner.failures import Failures, Period
 from runner.virtual import load_global_model
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from workloads.learner import Learner
 
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 
 def use_one_thread() -> None:

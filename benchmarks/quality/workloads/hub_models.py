@@ -6,7 +6,7 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-from hf_diloco.model.adapters import adapter_parameter_names
+from hf_diloco.learner.model.adapters import adapter_parameter_names
 from workloads.data import TOPICS
 from workloads.learner import TorchLearner
 

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.learner.momentum import MomentumScaling
-from hf_diloco.learner.second_beta import RaisedBeta
+from hf_diloco.learner.optimizer.momentum import MomentumScaling
+from hf_diloco.learner.optimizer.second_beta import RaisedBeta
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from workloads.data import Examples, batches, held_out
 from workloads.muon import muon_optimizers
@@ -70,7 +70,7 @@ def rate_share(task: Task, step: int) -> float:
 
 
 class Learner:
-    """A model with its optimizer and data. Implements :class:`hf_diloco.simulate.virtual_learner.Model`."""
+    """A model with its optimizer and data. Implements :class:`hf_diloco.tools.simulate.virtual_learner.Model`."""
 
     schedule = Schedule()  # a run replaces it before each step
     step_spec = StepSpec(is_scalable=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import nn
 
 from hf_diloco.algorithm.codec import digest
-from hf_diloco.simulate.real_size import RealSize
+from hf_diloco.tools.simulate.real_size import RealSize
 from workloads.data import dataset
 from workloads.hub_models import HubClassifier, HubLora
 from workloads.learner import Learner, build_model

@@ -16,6 +16,6 @@ such as `orthogonalize` and `whitening`, and `outer` runs it.
 `clipping` precedes all of these, in each inner step. It is not in the paper.
 `optimizer_summary` and `gradient_scale` replace the paper's copy of a peer's inner optimizer.
 `recipe` builds steps 3 and 5 from the settings, and `custom` replaces them with a user's code. `hf_diloco.protocol`
-decides when a round opens and closes. `hf_diloco.kernels` has faster copies of single stages, which the syncer
-uses only if they agree with this package on a sample.
+decides when a round opens and closes. `hf_diloco.algorithm.kernels` has faster copies of single stages, which the
+syncer uses only if they agree with this package on a sample.
 """

@@ -1,6 +1,6 @@
 """The record of a damped merge, which the protocol creates and a merge rule reads.
 
-rules/default.py has the equations of damping, and protocol/syncer/damper.py decides when it applies.
+rules/default.py has the equations of damping, and protocol/syncer/damping/damper.py decides when it applies.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ A whole matrix thus makes up for the lower rate. Smaller blocks take shorter ste
 directions less well. The result resembles that of orthogonalize.py, but needs no eigendecomposition, which would take
 most of the time in large blocks. The cost per parameter is proportional to the rows of a block.
 
-This module computes in fp32. kernels/whitening.py has the faster version that new runs use where they can.
+This module computes in fp32. algorithm/kernels/whitening.py has the faster version that new runs use where they can.
 """
 
 from __future__ import annotations

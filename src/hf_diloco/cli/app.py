@@ -97,7 +97,7 @@ def make_app(*names: str) -> typer.Typer:
     app.callback()(_about)
     for name in names or COMMANDS:
         settings: dict[str, Any] = {"cls": _Command, **COMMANDS[name]}
-        command = getattr(importlib.import_module(f"hf_diloco.cli.{name}"), name)
+        command = getattr(importlib.import_module(f"hf_diloco.cli.commands.{name}"), name)
         if name in (*COMMON_OPTIONS, *_SET_TRANSPORT):
             from hf_diloco.cli.options import with_full_help, with_transport  # keeps `guard` lightweight
 

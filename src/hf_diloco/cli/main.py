@@ -14,7 +14,7 @@ def main() -> None:
         match sys.argv[1:]:
             # `status` is polled often, and importing typer would take longer than the command itself.
             case ["status", run, *json] if not run.startswith("-") and json in ([], ["--json"]):
-                from hf_diloco.monitoring.status import show_status
+                from hf_diloco.syncer.monitoring.status import show_status
 
                 show_status(run, as_json=bool(json))
             case argv:

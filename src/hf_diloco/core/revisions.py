@@ -13,8 +13,10 @@ class Revision(NamedTuple):
 
     has_revised_encodings: bool = True  # see encodings.py
     splits_small_models: bool = True  # They get several fragments by default.
-    rescales_second_moment: bool = True  # for a raised β₂, which earlier rules lack; see learner/second_beta.py
-    whitens_in_8_bits: bool = False  # see kernels/whitening.py
+    rescales_second_moment: bool = (
+        True  # for a raised β₂, which earlier rules lack; see learner/optimizer/second_beta.py
+    )
+    whitens_in_8_bits: bool = False  # see algorithm/kernels/whitening.py
 
 
 REVISIONS = {

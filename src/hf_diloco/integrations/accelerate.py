@@ -22,12 +22,12 @@ from hf_diloco.integrations.loop.length import given_length
 from hf_diloco.integrations.loop.loaders import Batches, OwnBatches, find_original, intercept, set_pass_length
 from hf_diloco.integrations.loop.schedule import fixed_phases
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
-from hf_diloco.integrations.shared.arguments import check_loop, epochs_of, plugin_of, updates_of
 from hf_diloco.integrations.shared.distribution import wants_distribution
-from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.integrations.shared.membership import check_token
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.schedules import num_steps, warn_if_stuck
+from hf_diloco.integrations.shared.setup.arguments import check_loop, epochs_of, plugin_of, updates_of
+from hf_diloco.integrations.shared.setup.learner_id import become_learner
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink

@@ -14,8 +14,8 @@ from hf_diloco.integrations.autoattach.hooks import install, program
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.integrations.autoattach.seeding import seed_from_run
-from hf_diloco.integrations.shared.rank_store import is_first_rank
-from hf_diloco.integrations.shared.refusals import reject
+from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
+from hf_diloco.integrations.shared.setup.refusals import reject
 from hf_diloco.links.prestart import prestart_link
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER, NOT_ATTACHABLE, Target

@@ -11,15 +11,15 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError, UnsupportedError
-from hf_diloco.integrations.shared.arguments import plugin_of
 from hf_diloco.integrations.shared.distribution import wants_distribution
-from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.integrations.shared.membership import check_token
-from hf_diloco.integrations.shared.rank_store import is_first_rank
-from hf_diloco.integrations.shared.variables import check_variables
+from hf_diloco.integrations.shared.setup.arguments import plugin_of
+from hf_diloco.integrations.shared.setup.learner_id import become_learner
+from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
+from hf_diloco.integrations.shared.setup.variables import check_variables
 from hf_diloco.integrations.trainer.adapter import TrainerAdapter, put_first
-from hf_diloco.integrations.trainer.checkpoints import load_all
 from hf_diloco.integrations.trainer.foreign_loop import ForeignLoop
+from hf_diloco.integrations.trainer.saving.checkpoints import load_all
 from hf_diloco.integrations.trainer.stack import resumed_from, trainer_above
 from hf_diloco.libraries import private_names
 from hf_diloco.links.base import LearnerLink

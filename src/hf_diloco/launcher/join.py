@@ -21,12 +21,12 @@ from hf_diloco.learner.identity import Identity, default_state_dir
 from hf_diloco.links.port.inquiry import ask, check_transport, request_learner_id
 from hf_diloco.links.port.syncer_wait import REQUEST_SECONDS, StartingError, SyncerWait
 from hf_diloco.links.port.token import read_token
-from hf_diloco.monitoring.formatting import num_skipped
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.learner_processes import TERMINATED
 from hf_diloco.processes.output import LogFollower
 from hf_diloco.processes.target import NOT_ATTACHABLE
 from hf_diloco.storage.status_file import Status, as_status
+from hf_diloco.syncer.monitoring.formatting import num_skipped
 
 _STATUS_EVERY_SECONDS = 2.0
 

@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hf_diloco.monitoring.disk_space import cleanup_lines
-from hf_diloco.monitoring.formatting import count, loss, num_skipped, shorter, size, steps, tokens_line, word
-from hf_diloco.monitoring.result import (
+from hf_diloco.storage.resume_command import RunCommands
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.monitoring.disk_space import cleanup_lines
+from hf_diloco.syncer.monitoring.formatting import count, loss, num_skipped, shorter, size, steps, tokens_line, word
+from hf_diloco.syncer.monitoring.result import (
     better_model_lines,
     other_lowest_losses,
     restarts_line,
     saved_loss_line,
     time_lines,
 )
-from hf_diloco.monitoring.waste import waste_warnings
-from hf_diloco.storage.resume_command import RunCommands
-from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.monitoring.waste import waste_warnings
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines, quality_warnings
 from hf_diloco.syncer.status.incidents import incident_lines
 from hf_diloco.syncer.status.machine_time import machine_time_line

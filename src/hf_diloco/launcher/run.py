@@ -27,10 +27,10 @@ from hf_diloco.launcher.outcome import RunResult
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
-from hf_diloco.monitoring.algorithm import announce_algorithm
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import holds_run, restore_if_empty
+from hf_diloco.syncer.monitoring.algorithm import announce_algorithm
 from hf_diloco.systems import require_linux
 
 StrPath = str | os.PathLike[str]

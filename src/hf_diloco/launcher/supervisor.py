@@ -23,10 +23,6 @@ from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, model
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS, POLL_SECONDS, Process, Worker, stop_workers, wait_for_exit
 from hf_diloco.links.port.learner_ids import LearnerIds
-from hf_diloco.monitoring.formatting import num_skipped, shorter, start_gate
-from hf_diloco.monitoring.learner_messages import LearnerMessages
-from hf_diloco.monitoring.notices import Notices
-from hf_diloco.monitoring.result import selection_lines
 from hf_diloco.processes.activity import start_timer
 from hf_diloco.processes.child import Child, StopChannel, meaning
 from hf_diloco.processes.guard import stop_signals
@@ -35,6 +31,10 @@ from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.resume_command import RunCommands, launch_arguments
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import SILENT, learners_that_ended_here
+from hf_diloco.syncer.monitoring.formatting import num_skipped, shorter, start_gate
+from hf_diloco.syncer.monitoring.learner_messages import LearnerMessages
+from hf_diloco.syncer.monitoring.notices import Notices
+from hf_diloco.syncer.monitoring.result import selection_lines
 
 SYNCER_GRACE_SECONDS = 300.0  # without progress, while it writes and uploads a checkpoint and the model
 _REPORT_START_EVERY_SECONDS = 60.0

@@ -10,10 +10,10 @@ from torch import Tensor, nn
 
 from hf_diloco.algorithm.codec import as_exact_bf16
 from hf_diloco.core.fragments import Fragment
-from hf_diloco.model.base_files import BaseMatcher, base_files, base_names
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.residuals import residual_names
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.residuals import residual_names
 from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.base_model.files import BaseMatcher, base_files, base_names
 
 logger = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from hf_diloco.core.scalars import plain
 from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.traits import model_traits
+from hf_diloco.learner.model.vocabulary import tokenizer_traits
 from hf_diloco.libraries import loaded_versions
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.traits import model_traits
-from hf_diloco.model.vocabulary import tokenizer_traits
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
 from hf_diloco.protocol.traits import FrozenTensor, Trait

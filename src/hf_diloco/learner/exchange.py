@@ -22,17 +22,17 @@ from hf_diloco.algorithm.arithmetic import exact_denormals
 from hf_diloco.algorithm.arrival import write_correction
 from hf_diloco.algorithm.codec import Encoded, decoded_slabs, digest, encoded_size, slabs
 from hf_diloco.algorithm.grid import decode_exactly
+from hf_diloco.algorithm.kernels import arithmetic_for, check_environment
 from hf_diloco.core.fragments import Fragment, FragmentLayout
 from hf_diloco.core.memory import BufferRecycler
 from hf_diloco.core.packing import pack_tensors
 from hf_diloco.data.leases.cursor import DataCursor, SavedRecords
 from hf_diloco.errors import DiLoCoError, LearnerEvictedError, LearnerRefusedError, MessageError, RunLostError
-from hf_diloco.kernels import arithmetic_for, check_environment
 from hf_diloco.learner.data.client import DataClient
+from hf_diloco.learner.model.snapshots import Snapshot
 from hf_diloco.links.base import LearnerLink, LinkEvent, LinkUp, Received
 from hf_diloco.links.host.loop import DEFAULT_TIMEOUT_SECONDS
 from hf_diloco.links.port.stream import stall_seconds
-from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.auxiliary_outbox import AuxiliarySnapshot

@@ -8,8 +8,8 @@ from typing import Any
 
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import OtherRankError
-from hf_diloco.learner.agreement import Control, Plan
 from hf_diloco.learner.rank import Evaluator, Rank, never
+from hf_diloco.learner.ranks.agreement import Control, Plan
 from hf_diloco.protocol.learner.operations import OperationKind
 from hf_diloco.protocol.message_json import from_wire
 

@@ -19,15 +19,15 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import MAX_QUEUED_BYTES
 from hf_diloco.errors import DiLoCoError, SyncerUnreachableError
-from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.base_offer import explain_missing_files, make_offer
 from hf_diloco.learner.exchange import Exchange, as_payload
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.rank import never
+from hf_diloco.learner.ranks.agreement import Ranks
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.address_file import published_address
 from hf_diloco.links.port.token import with_fingerprint
 from hf_diloco.links.sharded import ShardedLink
-from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.protocol import messages as ms
 
 logger = logging.getLogger(__name__)

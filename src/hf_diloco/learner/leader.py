@@ -21,32 +21,32 @@ from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
-from hf_diloco.learner.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.auxiliary.loading import request_for
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.base_offer import has_offer
-from hf_diloco.learner.damped_rate import obstacle_of
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.description import JoiningScript, declares_same_data, frozen_of, traits_of
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, announce_join, check_healed, rpc_link, send_files, supply
-from hf_diloco.learner.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.snapshots import Snapshot
+from hf_diloco.learner.optimizer.damped_rate import obstacle_of
+from hf_diloco.learner.optimizer.overwrite_check import LEAST_SYNC_EVERY, OverwriteCheck
+from hf_diloco.learner.optimizer.step_scaling import largest_rate
 from hf_diloco.learner.possible_end import MergeWait
 from hf_diloco.learner.rank import Evaluator, Rank, never
+from hf_diloco.learner.ranks.agreement import Control, OneRank, Plan, Ranks
 from hf_diloco.learner.reporting_link import ReportingLink
-from hf_diloco.learner.step_scaling import largest_rate
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.learner.work_record import WorkRecord
 from hf_diloco.links.base import LearnerLink
-from hf_diloco.model.digests import sample_digest
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.snapshots import Snapshot
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.learner.counters import StepRate
 from hf_diloco.protocol.learner.life_cycle import OVER, Leaving, Stage
 from hf_diloco.protocol.learner.operations import Operation, OperationKind
 from hf_diloco.protocol.learner.state import LearnerState
 from hf_diloco.protocol.message_json import to_wire
+from hf_diloco.storage.base_model.digests import sample_digest
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,7 @@
-"""Waits for the steps of all learners after an epoch that may be the last. See protocol/syncer/possible_end.py."""
+"""Waits for the steps of all learners after an epoch that may be the last.
+
+See protocol/syncer/ending/possible_end.py.
+"""
 
 from __future__ import annotations
 

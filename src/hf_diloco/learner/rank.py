@@ -17,16 +17,16 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.data.tokens import Count
 from hf_diloco.errors import LearnerRefusedError
-from hf_diloco.learner.agreement import Control, Plan, Ranks
 from hf_diloco.learner.auxiliary.loading import load_auxiliary
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.auxiliary.watcher import AuxiliaryWatcher
-from hf_diloco.learner.optimizer_state import OptimizerState
-from hf_diloco.learner.step_scaling import StepScaling
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.snapshots import Snapshot
-from hf_diloco.model.stash import Stash
-from hf_diloco.model.zero import check_masters
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.snapshots import Snapshot
+from hf_diloco.learner.model.stash import Stash
+from hf_diloco.learner.model.zero import check_masters
+from hf_diloco.learner.optimizer.state import OptimizerState
+from hf_diloco.learner.optimizer.step_scaling import StepScaling
+from hf_diloco.learner.ranks.agreement import Control, Plan, Ranks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.data_records import DataPlan

@@ -7,8 +7,8 @@ import logging
 import msgspec
 
 from hf_diloco.data.leases.cursor import SavedRecords
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.stored import checksum
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.stored import checksum
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.saved_work import SavedWork
 

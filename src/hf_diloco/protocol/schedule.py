@@ -87,7 +87,7 @@ class Schedule(NamedTuple):
     recipe_batch: float = 0.0
     step_examples: float = 0.0  # A whole step of its script has this many.
     surplus_steps: float = 0.0  # The examples of this many steps of the recipe are trained beyond `progress`.
-    # This limits a rate that the script sets itself. See learner/script_rate.py.
+    # This limits a rate that the script sets itself. See learner/optimizer/script_rate.py.
     rate_limit: float = NO_RATE_LIMIT
     damping_factor: float = 1.0  # This is the part of `rate_factor` that the syncer makes up for.
     memory_factor: float = 1.0  # Adam's second moment spans this many times the steps. See algorithm/batch_scaling.py.

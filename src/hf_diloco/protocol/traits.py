@@ -33,7 +33,7 @@ class Trait(NamedTuple):
 
 
 class FrozenTensor(NamedTuple):
-    """Identifies a frozen parameter or a persistent buffer. See :mod:`hf_diloco.model.frozen`."""
+    """Identifies a frozen parameter or a persistent buffer. See :mod:`hf_diloco.storage.base_model.frozen`."""
 
     name: str
     shape: tuple[int, ...]

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import msgspec
 
-from hf_diloco.catalog.catalog import StoredWeights, checkpoint_of
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import Version, WeightsId
+from hf_diloco.storage.catalog.catalog import StoredWeights, checkpoint_of
 from hf_diloco.storage.checkpoint import checkpoints_with_variants, delete_checkpoint, read_meta, step_name
 from hf_diloco.storage.files import link_tree
 from hf_diloco.storage.fragment_files import is_complete

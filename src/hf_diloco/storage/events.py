@@ -12,7 +12,6 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.algorithm.damping import Damping
-from hf_diloco.catalog.scores import CurrentStage, ScriptScore, periodic_score
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.errors import DiLoCoError
@@ -24,6 +23,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
+from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore, periodic_score
 
 TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
 Line = Mapping[str, Any]  # an event as plain JSON values

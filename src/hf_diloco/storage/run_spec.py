@@ -20,7 +20,7 @@ from hf_diloco.protocol.link_meter import probe_bytes
 from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.protocol.recipe_batch import RecipeBatch
-from hf_diloco.protocol.syncer.flow import min_num_fragments
+from hf_diloco.protocol.syncer.transfers.flow import min_num_fragments
 from hf_diloco.storage import events
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed

@@ -16,9 +16,6 @@ from torch import Tensor
 
 import hf_diloco
 from hf_diloco.algorithm.codec import digest
-from hf_diloco.catalog.catalog import Catalog
-from hf_diloco.catalog.migration import scores_in, with_stand_ins
-from hf_diloco.catalog.scores import Scores
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.epoch_progress import EpochProgress
@@ -31,9 +28,12 @@ from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.shards import owner_of
-from hf_diloco.protocol.syncer.loss_spikes import RecentLosses
+from hf_diloco.protocol.syncer.faults.loss_spikes import RecentLosses
 from hf_diloco.storage import events
 from hf_diloco.storage.auxiliary_journal import read_auxiliary
+from hf_diloco.storage.catalog.catalog import Catalog
+from hf_diloco.storage.catalog.migration import scores_in, with_stand_ins
+from hf_diloco.storage.catalog.scores import Scores
 from hf_diloco.storage.checkpoint import (
     Checkpoint,
     checkpoints_by_step,
@@ -113,7 +113,7 @@ class Facts:
     rate_limit: float = NO_RATE_LIMIT
     scores: Scores = field(default_factory=Scores)
     written_for: tuple[WeightsId, ...] = ()  # The checkpoint was written for the evaluations of these weights.
-    rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damper.py
+    rate_factor: float = 1.0  # of the latest merge; see protocol/syncer/damping/damper.py
     damping: DampingTotals = field(default_factory=DampingTotals)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from hf_diloco.protocol.syncer.loss_spikes import Spike
+from hf_diloco.protocol.syncer.faults.loss_spikes import Spike
 from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint
 from hf_diloco.storage.files import link_tree, write_whole
 from hf_diloco.storage.rollback import all_checkpoints

@@ -15,11 +15,11 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from msgspec import Meta, Struct, field
 
-from hf_diloco.catalog.scores import CurrentStage, ScriptScore
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.processes.silence import with_silence
+from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore
 from hf_diloco.storage.files import flush
 from hf_diloco.systems import is_linux
 

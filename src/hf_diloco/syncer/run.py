@@ -20,13 +20,13 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
-from hf_diloco.protocol.syncer.damping_control import MergeMeasures
-from hf_diloco.protocol.syncer.ending import MERGING, RunPhase, SaveFinal
-from hf_diloco.protocol.syncer.member_states import LINKED, Connection
-from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
-from hf_diloco.protocol.syncer.roster import Recovered, RetireLearner
+from hf_diloco.protocol.syncer.damping.control import MergeMeasures
+from hf_diloco.protocol.syncer.ending.stages import MERGING, RunPhase, SaveFinal
+from hf_diloco.protocol.syncer.membership.member_states import LINKED, Connection
+from hf_diloco.protocol.syncer.membership.roster import Recovered, RetireLearner
+from hf_diloco.protocol.syncer.membership.supplier import ReplaceSupplier
+from hf_diloco.protocol.syncer.merging.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
-from hf_diloco.protocol.syncer.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.storage import events
 from hf_diloco.storage.fragment_files import write_initial

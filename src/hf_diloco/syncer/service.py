@@ -14,17 +14,17 @@ from typing import Any
 
 from torch import Tensor
 
+from hf_diloco.algorithm.kernels import check_environment
 from hf_diloco.algorithm.recipe import check_custom_parts
 from hf_diloco.core.factories import require_registered
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.data.leases.declaration import resolve_declaration
 from hf_diloco.errors import ConfigError, DiLoCoError, MessageError
-from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LinkDown, LinkEvent, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.shards import COORDINATOR
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.hangs import only_stalled_remain
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.hangs import only_stalled_remain
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror

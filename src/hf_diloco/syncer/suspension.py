@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 
-from hf_diloco.protocol.syncer.ending import RunPhase
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.run import RunCoordinator

@@ -5,18 +5,18 @@ import re
 from dataclasses import replace
 
 import pytest
-from simulate.test_virtual_run import Counting
+from tools.simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Notice
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
 from hf_diloco.storage.saved_run import History, latest_run
 from hf_diloco.syncer.history.recipe_position import stored_recipe_step
 from hf_diloco.syncer.learners.batch_choice import BatchChoice
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

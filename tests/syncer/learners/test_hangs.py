@@ -6,10 +6,10 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.messages import Evaluated
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.hangs import Hangs, only_stalled_remain
-from hf_diloco.protocol.syncer.member_states import Event, Instruction
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.hangs import Hangs, only_stalled_remain
+from hf_diloco.protocol.syncer.membership.member_states import Event, Instruction
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.syncer.learners import evaluation

@@ -1,12 +1,12 @@
 """Tests in virtual time that a run ends although a learner's connections break before its uploads arrive."""
 
 import pytest
-from simulate.test_virtual_run import Counting
+from tools.simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

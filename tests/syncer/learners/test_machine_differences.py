@@ -16,14 +16,14 @@ import hf_diloco
 from hf_diloco import SyncerConfig
 from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.model_files import model_files
+from hf_diloco.integrations.shared.saving.model_files import model_files
 from hf_diloco.learner.description import declares_same_data, frozen_of, traits_of
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.vocabulary import tokenizer_traits
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.vocabulary import tokenizer_traits
 from hf_diloco.protocol.data_records import DataSpec, FileList, file_key
 from hf_diloco.protocol.messages import Hello
-from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.member_states import Connection
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.traits import Trait
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution

@@ -4,16 +4,16 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from simulate.test_virtual_run import Counting
 from support.run_positions import position_at
+from tools.simulate.test_virtual_run import Counting
 
 from hf_diloco import SyncerConfig
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.schedule import TrainingSpec
-from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.simulate.virtual_network import Speed
-from hf_diloco.simulate.virtual_run import VirtualRun
+from hf_diloco.protocol.syncer.membership.member_states import Connection
+from hf_diloco.tools.simulate.virtual_network import Speed
+from hf_diloco.tools.simulate.virtual_run import VirtualRun
 
 pytestmark = pytest.mark.fast
 

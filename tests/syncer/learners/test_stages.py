@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from hf_diloco.catalog.catalog import Catalog
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
+from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import read_history
 from hf_diloco.storage.tape import Tape

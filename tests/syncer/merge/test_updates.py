@@ -3,8 +3,8 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.codec import Encoded, encode
+from hf_diloco.algorithm.kernels.compiler import Kernel
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.kernels.compiler import Kernel
 from hf_diloco.protocol.messages import RoundId, Update, Version
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.syncer.shards.owner import FragmentOwner

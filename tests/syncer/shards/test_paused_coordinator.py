@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from simulate import test_damping
+from tools.simulate import test_damping
 
 from hf_diloco.protocol.shard_messages import UpdateArrived
 from hf_diloco.syncer.shards.remote import ShardLost

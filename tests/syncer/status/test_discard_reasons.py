@@ -8,7 +8,7 @@ from pairs.runs import JobRun
 
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import Goodbye
-from hf_diloco.protocol.syncer.member_states import Standing
+from hf_diloco.protocol.syncer.membership.member_states import Standing
 from hf_diloco.syncer.status.accounting import Account
 
 pytestmark = pytest.mark.fast

@@ -8,11 +8,11 @@ from support.tapes import lines
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
-from hf_diloco.report.page import page
-from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.status_file import LearnerStatus, Status
 from hf_diloco.syncer.status.findings import left_out_lines, payoff_lines
 from hf_diloco.syncer.status.run_clock import RunClock
+from hf_diloco.tools.report.page import page
+from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
 

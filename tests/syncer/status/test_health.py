@@ -8,15 +8,15 @@ import pytest
 
 from hf_diloco import SyncerConfig
 from hf_diloco.launcher.outcome import RunResult, caveats
-from hf_diloco.monitoring.formatting import brief_lines
 from hf_diloco.protocol.messages import Version
-from hf_diloco.protocol.syncer.fault_detection import Verdict
-from hf_diloco.protocol.syncer.loss_spikes import RecoveryDetector, Spike, SpikeDetector
-from hf_diloco.protocol.syncer.member_states import Activity, Connection, Instruction
-from hf_diloco.protocol.syncer.members import HeldFragment, Member, Members
+from hf_diloco.protocol.syncer.faults.detection import Verdict
+from hf_diloco.protocol.syncer.faults.loss_spikes import RecoveryDetector, Spike, SpikeDetector
+from hf_diloco.protocol.syncer.membership.member_states import Activity, Connection, Instruction
+from hf_diloco.protocol.syncer.membership.members import HeldFragment, Member, Members
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import LearnerStatus, Status
+from hf_diloco.syncer.monitoring.formatting import brief_lines
 from hf_diloco.syncer.status.accounting import Ledger
 from hf_diloco.syncer.status.health import RunHealth
 

@@ -6,12 +6,12 @@ import pytest
 
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.launcher.outcome import RunResult, caveats, progress_lines
-from hf_diloco.report.timeline import Timeline
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.status_file import LearnerStatus, Status
 from hf_diloco.syncer.status.machine_time import machine_time, machine_time_line
 from hf_diloco.syncer.status.run_clock import RunClock
 from hf_diloco.syncer.status.shortfall import find_shortfall, shortfall_lines
+from hf_diloco.tools.report.timeline import Timeline
 
 pytestmark = pytest.mark.fast
 

@@ -7,9 +7,9 @@ from pairs.jobs import Job, Machine
 from pairs.runs import JobRun
 
 from hf_diloco import SyncerConfig
-from hf_diloco.monitoring.formatting import brief_lines, network_line
-from hf_diloco.protocol.syncer.due_fragments import DueFragments
+from hf_diloco.protocol.syncer.merging.due_fragments import DueFragments
 from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.monitoring.formatting import brief_lines, network_line
 from hf_diloco.syncer.status.builder import _while_running
 
 pytestmark = pytest.mark.fast

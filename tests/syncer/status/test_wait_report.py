@@ -8,12 +8,12 @@ from pairs.jobs import Incident, Job, Machine
 from pairs.runs import JobRun
 
 from hf_diloco import SyncerConfig
-from hf_diloco.monitoring.formatting import brief_lines
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 from hf_diloco.storage.status_file import Status
+from hf_diloco.syncer.monitoring.formatting import brief_lines
 from hf_diloco.syncer.status.wait_report import WaitReport
 
 pytestmark = pytest.mark.fast

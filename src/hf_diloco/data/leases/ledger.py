@@ -26,8 +26,8 @@ from hf_diloco.data.leases.state import DatasetState, DataState, Reader
 from hf_diloco.protocol.data_records import DataPlan, DataSpec, StepData
 from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.messages import DataLease, DataReport, DataRequest
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, Activity, Connection
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member, Members
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED, Activity, Connection
+from hf_diloco.protocol.syncer.membership.members import IDLE_SECONDS, IDLE_STEPS, RETURN_SECONDS, Member, Members
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
 _MIN_STALL_SECONDS = 600.0  # an evaluation or a checkpoint takes its time however short the steps are

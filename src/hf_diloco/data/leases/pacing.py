@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from hf_diloco.core.spans import SpanQueue, Spans
 from hf_diloco.data.leases.state import Reader
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.members import Member
 
 # A lease is at most half of an equal share of the free examples. A learner whose steps take up to this many times as
 # long as those of another trains that in time.

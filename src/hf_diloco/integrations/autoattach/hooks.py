@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hf_diloco.integrations.autoattach.imports import when_imported
-from hf_diloco.integrations.shared import refusals
-from hf_diloco.integrations.shared.joined import has_joined, until_joined
-from hf_diloco.integrations.shared.lookahead import chosen_stage, joins_later, trains_later
-from hf_diloco.integrations.shared.refusals import reject
-from hf_diloco.integrations.trainer.directories import redirect_get_last_checkpoint, use_learner_directory
+from hf_diloco.integrations.shared.setup import refusals
+from hf_diloco.integrations.shared.setup.joined import has_joined, until_joined
+from hf_diloco.integrations.shared.setup.lookahead import chosen_stage, joins_later, trains_later
+from hf_diloco.integrations.shared.setup.refusals import reject
+from hf_diloco.integrations.trainer.saving.directories import redirect_get_last_checkpoint, use_learner_directory
 from hf_diloco.libraries import private_names
 from hf_diloco.processes.target import ATTACHED, NO_ATTACH
 
@@ -53,7 +53,7 @@ class _Hooks:
             # Scripts search args.output_dir for checkpoints before they call train().
             if trainer.train_dataset is not None and self._needs_callback(trainer) and not _stays_local():
                 from hf_diloco.config import DiLoCoPlugin
-                from hf_diloco.integrations.trainer.user_files import link_user_files
+                from hf_diloco.integrations.trainer.saving.user_files import link_user_files
 
                 use_learner_directory(trainer.args, DiLoCoPlugin()._resolve_learner_id())
                 link_user_files(trainer.args)

@@ -8,7 +8,7 @@ import os
 
 from hf_diloco.integrations.autoattach.nested_launchers import limit_nested_launchers
 from hf_diloco.integrations.autoattach.turns import take_turns_in_main_process_blocks
-from hf_diloco.integrations.shared.run_date import use_run_date
+from hf_diloco.integrations.shared.setup.run_date import use_run_date
 from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.output import WARNING_PREFIX

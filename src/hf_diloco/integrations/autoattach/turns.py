@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.integrations.autoattach.imports import when_imported
-from hf_diloco.integrations.shared import joined
+from hf_diloco.integrations.shared.setup import joined
 from hf_diloco.systems import fcntl
 
 _HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested blocks and child processes skip it

@@ -32,9 +32,9 @@ from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
 from hf_diloco.integrations.loop.weight_copies import WeightCopies
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.refusals import say, say_once
-from hf_diloco.integrations.shared.saves import shares_directory
-from hf_diloco.learner.step_hooks import around_steps
+from hf_diloco.integrations.shared.saving.saves import shares_directory
+from hf_diloco.integrations.shared.setup.refusals import say, say_once
+from hf_diloco.learner.optimizer.step_hooks import around_steps
 
 _MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
 

@@ -34,10 +34,11 @@ from hf_diloco.integrations.loop.loaders import (
 from hf_diloco.integrations.loop.models import frozen_for_now, trainable
 from hf_diloco.integrations.loop.trackers import init_trackers
 from hf_diloco.integrations.loop.training import AttachedTraining
-from hf_diloco.integrations.shared.learner_id import become_learner
 from hf_diloco.integrations.shared.membership import check_token, inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
-from hf_diloco.integrations.shared.refusals import (
+from hf_diloco.integrations.shared.scores import end_reports, report_logged_loss
+from hf_diloco.integrations.shared.setup.learner_id import become_learner
+from hf_diloco.integrations.shared.setup.refusals import (
     is_earlier_stage,
     is_training_step,
     reject,
@@ -45,10 +46,9 @@ from hf_diloco.integrations.shared.refusals import (
     say,
     say_once,
 )
-from hf_diloco.integrations.shared.scores import end_reports, report_logged_loss
+from hf_diloco.learner.model.parallelism import check_loop_parallelism
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.links.base import LearnerLink
-from hf_diloco.model.parallelism import check_loop_parallelism
 
 _ATTRIBUTE = "_hf_diloco_loop"  # set on the accelerator, which keeps the loop alive
 _OVERRIDDEN = ("prepare", "backward", "save_state", "load_state", "free_memory", "end_training", "init_trackers", "log")

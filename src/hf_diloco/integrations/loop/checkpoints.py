@@ -25,10 +25,10 @@ from hf_diloco.integrations.loop import state_directories as states
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.position import keep_unmerged, relation_of, set_aside, shared_with_parent_error
-from hf_diloco.integrations.shared.refusals import reject, say
-from hf_diloco.integrations.shared.results import locked, replacing
-from hf_diloco.integrations.shared.saves import shares_directory, unguarded
+from hf_diloco.integrations.shared.saving.results import locked, replacing
+from hf_diloco.integrations.shared.saving.saves import shares_directory, unguarded
 from hf_diloco.integrations.shared.schedules import num_steps
+from hf_diloco.integrations.shared.setup.refusals import reject, say
 from hf_diloco.protocol.ancestry import Ancestry, Relation
 
 _NUMBERED = re.compile(r"(.*?)(\d+)")

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from hf_diloco.integrations.loop.length import Length, steps_per_epoch
 from hf_diloco.integrations.loop.schedule import LoopSchedule
 from hf_diloco.integrations.loop.session import LoopSession
-from hf_diloco.integrations.shared.refusals import reject, say
+from hf_diloco.integrations.shared.setup.refusals import reject, say
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 SET_LENGTH = (

@@ -13,8 +13,8 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.results import Result
-from hf_diloco.integrations.shared.saves import SaveGuard, shares_directory
+from hf_diloco.integrations.shared.saving.results import Result
+from hf_diloco.integrations.shared.saving.saves import SaveGuard, shares_directory
 
 
 class LoopOutputs:

@@ -36,12 +36,12 @@ from hf_diloco.integrations.shared.position import (
     resumed,
     run_position,
 )
-from hf_diloco.integrations.shared.rescue import saving_on_failure
+from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.scores import finite
 from hf_diloco.learner.description import JoiningScript
-from hf_diloco.learner.step_hooks import around_steps
+from hf_diloco.learner.model.parallelism import check_loop_parallelism
+from hf_diloco.learner.optimizer.step_hooks import around_steps
 from hf_diloco.links.base import LearnerLink
-from hf_diloco.model.parallelism import check_loop_parallelism
 
 
 @dataclass(frozen=True, kw_only=True)

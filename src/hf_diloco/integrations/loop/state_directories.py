@@ -14,7 +14,7 @@ import re
 from pathlib import Path
 from shutil import rmtree  # the original, also while LoopCheckpoints overrides it
 
-from hf_diloco.integrations.shared.results import locked
+from hf_diloco.integrations.shared.saving.results import locked
 
 STATE_FILE = "hf_diloco.json"  # written last, so it marks a complete state
 PARTIAL_STATE_FILE = "hf_diloco.partial.json"  # has the same content while the state is being saved

@@ -29,8 +29,8 @@ from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
-from hf_diloco.integrations.shared.refusals import is_training_step, reject, reject_loop, say
-from hf_diloco.integrations.shared.results import Result
+from hf_diloco.integrations.shared.saving.results import Result
+from hf_diloco.integrations.shared.setup.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.processes.target import LOOP_ATTACHED

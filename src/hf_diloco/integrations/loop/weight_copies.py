@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hf_diloco.model.stored import local_shard
+from hf_diloco.learner.model.stored import local_shard
 
 _NUM_SAMPLES = 64
 # A batch or an activation can have the shape of one parameter by chance.

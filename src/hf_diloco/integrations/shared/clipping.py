@@ -14,8 +14,8 @@ from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from hf_diloco.algorithm.clipping import CombinedClipping
 from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.learner.optimizer.weight_decay import normalizes_gradients
 from hf_diloco.learner.rank import Rank
-from hf_diloco.learner.weight_decay import normalizes_gradients
 from hf_diloco.protocol.schedule import Schedule
 
 # No fp32 norm reaches this without overflowing. An infinite limit, divided by such a norm, would make gradients NaN.

@@ -13,18 +13,42 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
 from hf_diloco.integrations.shared.distribution import DescribeSource, TrainingData, agree_on_source
-from hf_diloco.integrations.shared.progress import RunProgress
 from hf_diloco.learner.data.feed import DataFeed, SpanFeed
 from hf_diloco.learner.data.file_feed import FileFeed
 from hf_diloco.learner.data.overlap import OverlapReporter
 from hf_diloco.learner.follower import Follower
-from hf_diloco.learner.groups import new_gloo_group
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.gathering import all_gather
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.randomness import reseed_dataset
-from hf_diloco.model.gathering import all_gather
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.ranks.groups import new_gloo_group
 
 logger = logging.getLogger(__name__)
+
+
+class RunProgress:
+    """Tracks the epoch that all learners have reached together. It stays constant while lost work is repeated.
+
+    Args:
+        feed: The learner's ``DataFeed``. Its ``refill`` method must have been called at least once.
+        is_at_start: Whether the run had not advanced past this learner's checkpoint when the learner joined.
+    """
+
+    def __init__(self, feed: DataFeed, *, is_at_start: bool) -> None:
+        self.epoch = 0.0  # whole epochs only, for a stream without a length
+        self._feed = feed
+        self.update()
+        # Other learners can be epochs ahead by the time that the first lease arrives.
+        start = feed.source.spec.start / feed.spec.epoch_size if feed.spec.epoch_size and is_at_start else self.epoch
+        self.first_epoch = min(start, self.epoch)
+
+    def update(self, *, was_skipped: bool = False) -> None:
+        """Move the epoch and the learning rate schedule to the data that the run has read."""
+        feed = self._feed
+        feed.move_schedule(was_skipped=was_skipped)
+        num_read = min(feed.position.latest_num_read, feed.spec.limit)
+        size = feed.spec.epoch_size
+        self.epoch = max(self.epoch, num_read / size if size else float(feed.next_epoch))
 
 
 class DataSession:

@@ -18,7 +18,7 @@ from hf_diloco.data.sources.inspection import NotDistributableError
 from hf_diloco.data.sources.sampler_order import order_digest
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
-from hf_diloco.model.gathering import all_gather
+from hf_diloco.learner.model.gathering import all_gather
 from hf_diloco.protocol.data_records import DataSpec
 
 logger = logging.getLogger(__name__)

@@ -21,38 +21,38 @@ from hf_diloco.data.partition.datasets import num_shards_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.tokens import Count, TokenCounter
 from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
-from hf_diloco.integrations.shared.arguments import check_optimizer, refuse_pruning
 from hf_diloco.integrations.shared.clipping import GradientClipping
 from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
-from hf_diloco.integrations.shared.joined import mark_joined
-from hf_diloco.integrations.shared.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.overrides import Hooks
-from hf_diloco.integrations.shared.rank_store import is_first_rank
-from hf_diloco.integrations.shared.results import Result
-from hf_diloco.integrations.shared.run_date import stop_asking_for_date, use_run_date
+from hf_diloco.integrations.shared.saving.model_files import ConfigFiles, model_files
+from hf_diloco.integrations.shared.saving.results import Result
 from hf_diloco.integrations.shared.schedules import ScheduleFollower, has_set_rate
+from hf_diloco.integrations.shared.setup.arguments import check_optimizer, refuse_pruning
+from hf_diloco.integrations.shared.setup.joined import mark_joined
+from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
+from hf_diloco.integrations.shared.setup.run_date import stop_asking_for_date, use_run_date
 from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.shared.tracker_runs import rename_started_run
 from hf_diloco.integrations.shared.training_spec import describe_training
-from hf_diloco.learner.agreement import ranks_of_this_learner
 from hf_diloco.learner.data.feed import DataFeed
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.follower import Follower
-from hf_diloco.learner.groups import hang_timeout_of_rank
 from hf_diloco.learner.leader import Leader
-from hf_diloco.learner.momentum import is_scalable
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.notice import Notice
+from hf_diloco.learner.optimizer.momentum import is_scalable
+from hf_diloco.learner.optimizer.step_hooks import undo_after_errors
+from hf_diloco.learner.optimizer.step_scaling import largest_rate
+from hf_diloco.learner.optimizer.warm_up import has_optimizer_state
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.randomness import LearnerRandomness
-from hf_diloco.learner.step_hooks import undo_after_errors
-from hf_diloco.learner.step_scaling import largest_rate
-from hf_diloco.learner.stop_vote import StopVote
+from hf_diloco.learner.ranks.agreement import ranks_of_this_learner
+from hf_diloco.learner.ranks.groups import hang_timeout_of_rank
+from hf_diloco.learner.ranks.stop_vote import StopVote
 from hf_diloco.learner.uncompiled import uncompiled
-from hf_diloco.learner.warm_up import has_optimizer_state
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
-from hf_diloco.model.parameters import ModelParameters
 from hf_diloco.processes.heartbeat import Heartbeat
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
 

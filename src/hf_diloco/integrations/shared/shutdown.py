@@ -12,16 +12,16 @@ from typing import NoReturn
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.integrations.shared.data_session import DataSession
-from hf_diloco.integrations.shared.model_files import ConfigFiles
 from hf_diloco.integrations.shared.overrides import temporarily
-from hf_diloco.learner.agreement import Ranks
+from hf_diloco.integrations.shared.saving.model_files import ConfigFiles
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.joining import has_ended
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.notice import Notice
 from hf_diloco.learner.preemption import Preemption
 from hf_diloco.learner.rank import Evaluator
-from hf_diloco.learner.stop_vote import StopVote
+from hf_diloco.learner.ranks.agreement import Ranks
+from hf_diloco.learner.ranks.stop_vote import StopVote
 from hf_diloco.processes import lifecycle
 from hf_diloco.processes.heartbeat import Heartbeat
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from hf_diloco.integrations.shared.schedules import declared_steps, num_steps, unwrap
-from hf_diloco.learner.weight_decay import is_decay_scalable, uses_muon
+from hf_diloco.learner.optimizer.weight_decay import is_decay_scalable, uses_muon
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, TrainingSpec
 
 _NUM_SAMPLES = 7

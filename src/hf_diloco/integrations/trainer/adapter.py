@@ -24,20 +24,25 @@ from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
-from hf_diloco.integrations.shared.rescue import saving_on_failure
+from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck
-from hf_diloco.integrations.trainer.checkpoints import is_split_at_load, load_all, protect_checkpoints, saved_position
+from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
-from hf_diloco.integrations.trainer.directories import use_learner_directory
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
-from hf_diloco.integrations.trainer.missed_steps import MissedSteps
-from hf_diloco.integrations.trainer.outputs import Outputs
+from hf_diloco.integrations.trainer.saving.checkpoints import (
+    is_split_at_load,
+    load_all,
+    protect_checkpoints,
+    saved_position,
+)
+from hf_diloco.integrations.trainer.saving.directories import use_learner_directory
+from hf_diloco.integrations.trainer.saving.outputs import Outputs
+from hf_diloco.integrations.trainer.saving.user_files import claim_directory
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
 from hf_diloco.integrations.trainer.session import TrainerSession, describe_script, prepare_arguments
 from hf_diloco.integrations.trainer.stack import serves
 from hf_diloco.integrations.trainer.steps import max_steps, steps_in_whole_run
-from hf_diloco.integrations.trainer.user_files import claim_directory
 from hf_diloco.libraries import TESTED_VERSIONS, check_call
 from hf_diloco.links.base import LearnerLink
 

@@ -21,7 +21,7 @@ from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import resumed
 from hf_diloco.integrations.trainer.accumulation import DividedLoss
-from hf_diloco.integrations.trainer.checkpoints import saved_position
+from hf_diloco.integrations.trainer.saving.checkpoints import saved_position
 from hf_diloco.integrations.trainer.sequence_parallel import own_part, whole_batches
 from hf_diloco.protocol.schedule import BatchCounter, Schedule
 

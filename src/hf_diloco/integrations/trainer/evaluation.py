@@ -24,9 +24,9 @@ from transformers.trainer_utils import IntervalStrategy
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.scores import FinalLoss, current_score, current_weights, finite
-from hf_diloco.integrations.trainer.best_checkpoint import BestCheckpoint, keeps_best, with_metric
-from hf_diloco.integrations.trainer.checkpoints import keep_best
-from hf_diloco.integrations.trainer.directories import read_state
+from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint, keeps_best, with_metric
+from hf_diloco.integrations.trainer.saving.checkpoints import keep_best
+from hf_diloco.integrations.trainer.saving.directories import read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.messages import EvaluationBegins, Score, ScriptEvaluated

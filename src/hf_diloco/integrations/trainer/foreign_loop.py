@@ -15,9 +15,9 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
-from hf_diloco.integrations.trainer.checkpoints import saved_position
-from hf_diloco.integrations.trainer.directories import use_learner_directory
-from hf_diloco.integrations.trainer.user_files import claim_directory
+from hf_diloco.integrations.trainer.saving.checkpoints import saved_position
+from hf_diloco.integrations.trainer.saving.directories import use_learner_directory
+from hf_diloco.integrations.trainer.saving.user_files import claim_directory
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.links.base import LearnerLink
 

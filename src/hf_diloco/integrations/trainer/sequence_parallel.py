@@ -11,7 +11,7 @@ from typing import Any
 from transformers import Trainer
 
 from hf_diloco.errors import UnsupportedError
-from hf_diloco.model.parallelism import sequence_parallel_size
+from hf_diloco.learner.model.parallelism import sequence_parallel_size
 
 
 def whole_batches(trainer: Trainer, dataloader: Any) -> Any:

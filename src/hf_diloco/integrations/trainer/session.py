@@ -3,41 +3,76 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
+from pathlib import Path
 from typing import Any
 
 from transformers import Trainer
+from transformers.integrations.integration_utils import TensorBoardCallback
 from transformers.trainer_utils import SchedulerType
 
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.samplers import reseed
+from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.position import take_recipe_position
-from hf_diloco.integrations.shared.schedules import warn_of_length
+from hf_diloco.integrations.shared.schedules import final_decay_steps, warn_of_length
+from hf_diloco.integrations.shared.tracker_runs import separate_run_ids
 from hf_diloco.integrations.trainer.accumulation import trainer_step
-from hf_diloco.integrations.trainer.checkpoints import last_position, saved_position
+from hf_diloco.integrations.trainer.callbacks.epochs import RunEpochs
+from hf_diloco.integrations.trainer.callbacks.last_step import LastStep
+from hf_diloco.integrations.trainer.callbacks.merged_steps import MergedSteps
+from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
+from hf_diloco.integrations.trainer.callbacks.stale_copies import StaleCopies
+from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.data import TrainerData
-from hf_diloco.integrations.trainer.directories import use_learner_directory
-from hf_diloco.integrations.trainer.epochs import RunEpochs
-from hf_diloco.integrations.trainer.last_step import LastStep
-from hf_diloco.integrations.trainer.length import apply_epochs, trainer_phases
 from hf_diloco.integrations.trainer.loss import RecentLoss
-from hf_diloco.integrations.trainer.merged_steps import MergedSteps
-from hf_diloco.integrations.trainer.missed_steps import MissedSteps
+from hf_diloco.integrations.trainer.saving.checkpoints import last_position, saved_position
+from hf_diloco.integrations.trainer.saving.directories import is_assigned, use_learner_directory
+from hf_diloco.integrations.trainer.saving.user_files import link_user_files
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
-from hf_diloco.integrations.trainer.stale_copies import StaleCopies
-from hf_diloco.integrations.trainer.step_warnings import StepWarnings
 from hf_diloco.integrations.trainer.steps import num_steps_to_skip
-from hf_diloco.integrations.trainer.trackers import separate_trackers
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
-from hf_diloco.integrations.trainer.user_files import link_user_files
 from hf_diloco.learner.description import JoiningScript
-from hf_diloco.model.parallelism import check_parallel_sizes
+from hf_diloco.learner.model.parallelism import check_parallel_sizes
 
 logger = logging.getLogger(__name__)
+
+
+def separate_trackers(trainer: Trainer, learner_id: int | None) -> None:
+    """Add the learner's id to fixed run ids and logging directories. Call this before the trackers start."""
+    learner = f"learner-{learner_id}"
+    separate_run_ids(learner_id)
+    for callback in trainer.callback_handler.callbacks:
+        if isinstance(callback, TensorBoardCallback) and callback.logging_dir:
+            directory = Path(callback.logging_dir).absolute()
+            if directory.name != learner and not any(map(is_assigned, directory.parents)):
+                callback.logging_dir = str(directory / learner)
+
+
+def apply_epochs(trainer: Trainer, epochs: float | None) -> None:
+    """Set ``num_train_epochs`` to ``epochs``, unless it is None. Call this before Trainer creates its scheduler.
+
+    Raises:
+        ConfigError: The training set has no length.
+    """
+    if epochs is None:
+        return
+    if trainer.train_dataset is not None and not isinstance(trainer.train_dataset, Sized):
+        raise ConfigError(
+            f"--epochs {epochs:g} needs a training set with a length, but this one is a stream. Omit --epochs "
+            "(HF_DILOCO_EPOCHS) and set max_steps, or turn streaming off."
+        )
+    trainer.args.num_train_epochs = epochs
+    trainer.args.max_steps = -1
+
+
+def trainer_phases(trainer: Trainer) -> tuple[int, int]:
+    """Return the steps of the warm-up and of the final decay. A phase that is a share of the run has 0."""
+    return int(trainer.args.warmup_steps), final_decay_steps(trainer.lr_scheduler)
 
 
 class TrainerSession:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.integrations.shared import results
+from hf_diloco.integrations.shared.saving import results
 
 _CHUNK_BYTES = 16 << 20
 _SKIPPED_DIRECTORY = re.compile(r"checkpoint-\d+|__pycache__")

@@ -8,8 +8,8 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
-from hf_diloco.learner.agreement import Ranks
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.ranks.agreement import Ranks
 from hf_diloco.protocol import messages as ms
 
 

@@ -12,8 +12,8 @@ from torch import Tensor
 from hf_diloco.core.auxiliary import MAX_FOLLOWED_BYTES, OPTIMIZER_SUMMARY, large_names, oversized_names
 from hf_diloco.core.packing import is_finite
 from hf_diloco.learner.exchange import Exchange
-from hf_diloco.model.parameters import ModelParameters
-from hf_diloco.model.stored import Stored
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.model.stored import Stored
 from hf_diloco.protocol import messages as ms
 
 logger = logging.getLogger(__name__)

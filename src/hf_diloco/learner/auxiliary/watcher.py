@@ -13,11 +13,11 @@ from itertools import compress
 from torch import Tensor
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
-from hf_diloco.learner.agreement import Ranks
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
-from hf_diloco.learner.optimizer_state import OptimizerState
-from hf_diloco.model.changes import ChangeDetector
-from hf_diloco.model.parameters import ModelParameters
+from hf_diloco.learner.model.changes import ChangeDetector
+from hf_diloco.learner.model.parameters import ModelParameters
+from hf_diloco.learner.optimizer.state import OptimizerState
+from hf_diloco.learner.ranks.agreement import Ranks
 from hf_diloco.protocol.learner.auxiliary_budget import is_check_due
 
 

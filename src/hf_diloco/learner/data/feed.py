@@ -24,8 +24,8 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.learner.data.client import DataClient
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
-from hf_diloco.model.gathering import all_gather
-from hf_diloco.model.stored import local_shard
+from hf_diloco.learner.model.gathering import all_gather
+from hf_diloco.learner.model.stored import local_shard
 from hf_diloco.protocol.data_records import Allotment, DataFault, DataSpec, FaultKind, RowCount
 
 logger = logging.getLogger(__name__)

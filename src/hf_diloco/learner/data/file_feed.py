@@ -16,7 +16,7 @@ from hf_diloco.data.sources.source import Source
 from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blameless
 from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
-from hf_diloco.model.gathering import all_gather
+from hf_diloco.learner.model.gathering import all_gather
 from hf_diloco.protocol.data_records import FILE_SIZE, DataFault, FileEnd, Lease, Need, RowCount, rest_of_file
 
 _MAX_NAMED_LEASES = 1 << 14

@@ -1,7 +1,7 @@
 """Holds a learner's auxiliary state back until the steps that shaped it are merged, and drops it if they are reset.
 
 The values after the last step cannot wait, because the syncer saves the model right after merging that step. They are
-sent at once, and :mod:`hf_diloco.protocol.syncer.auxiliary_acceptance` decides on them.
+sent at once, and :mod:`hf_diloco.protocol.syncer.auxiliary.acceptance` decides on them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Decides how many fragments a learner may copy between its accelerator and the host.
 
 Memory limits the copies that are under way, and the learner enforces that limit. Time limits the copies per step. The
-learner reports that rate with its progress, and the syncer asks for no more (see ``protocol/syncer/copy_pace.py``).
+learner reports that rate with its progress, and the syncer asks for no more (see
+``protocol/syncer/transfers/copy_pace.py``).
 """
 
 from __future__ import annotations

@@ -114,7 +114,9 @@ class Welcome(Stamped):
     legacy_digest: str = ""  # In a run of an earlier release, the learner compares its frozen tensors with this.
     run_key: str = ""  # This identifies the run and its length, so it changes after an extension or a rollback.
     ancestry: Ancestry = field(default_factory=Ancestry)
-    weight_decay_factor: float = 1.0  # This applies until the first `SetSchedule`. See learner/weight_decay.py.
+    weight_decay_factor: float = (
+        1.0  # This applies until the first `SetSchedule`. See learner/optimizer/weight_decay.py.
+    )
     legacy_decay: bool = False  # The learner scales the decay of the same optimizers as release 0.5.
     total_tokens: int | None = None  # If this is set, `Schedule.progress` ends training instead of `total_steps`.
     probe_bytes: int = 0  # The learner should send probes of this size.

@@ -29,7 +29,7 @@ NO_ROUND = RoundId(0, 0)
 
 
 class Shares(NamedTuple):
-    """How much the updates of one merge count. See :mod:`hf_diloco.protocol.syncer.shares`."""
+    """How much the updates of one merge count. See :mod:`hf_diloco.protocol.syncer.merging.shares`."""
 
     num_learners: int  # This many learners are working, which determines the momentum and the boost.
     step_scale: float = 1.0  # The outer step is multiplied by this.
@@ -44,7 +44,7 @@ class Formats(NamedTuple):
 
 
 class Rounding(NamedTuple):
-    """How a lagging learner's copy of a version was made. See :mod:`hf_diloco.protocol.syncer.downloads`."""
+    """How a lagging learner's copy of a version was made. See :mod:`hf_diloco.protocol.syncer.transfers.downloads`."""
 
     wire_format: str
     is_difference: bool  # The difference from its previous copy was rounded, and not the value itself.
@@ -69,7 +69,7 @@ class KeptCopies(NamedTuple):
 
 
 class Rebase(NamedTuple):
-    """Corrects outdated distances in a merge. See :mod:`hf_diloco.protocol.syncer.anchors`."""
+    """Corrects outdated distances in a merge. See :mod:`hf_diloco.protocol.syncer.merging.anchors`."""
 
     weights: tuple[tuple[Version, float], ...] = ()  # The change since each version is added to the mean distance.
     kept: tuple[Version, ...] = ()  # Later merges may need these versions.

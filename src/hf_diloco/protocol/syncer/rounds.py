@@ -22,21 +22,24 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.length import RunLength, WorkDone
 from hf_diloco.protocol.messages import RoundId, Send, Version
 from hf_diloco.protocol.pace import Pace
-from hf_diloco.protocol.syncer.answers import Answers
-from hf_diloco.protocol.syncer.crashes import Crashes
-from hf_diloco.protocol.syncer.damper import Damper
-from hf_diloco.protocol.syncer.damping_control import MergeMeasures
-from hf_diloco.protocol.syncer.deliveries import Deliveries
-from hf_diloco.protocol.syncer.delivery_times import DeliveryTimes
-from hf_diloco.protocol.syncer.departures import Departures
-from hf_diloco.protocol.syncer.downloads import Downloads
-from hf_diloco.protocol.syncer.due_fragments import DueFragments
-from hf_diloco.protocol.syncer.ending import MERGING, Ending, RunPhase, SaveFinal
-from hf_diloco.protocol.syncer.fault_detection import Verdict
-from hf_diloco.protocol.syncer.flow import Flow
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event
-from hf_diloco.protocol.syncer.members import Member, Members
-from hf_diloco.protocol.syncer.open_rounds import (
+from hf_diloco.protocol.syncer.damping.control import MergeMeasures
+from hf_diloco.protocol.syncer.damping.damper import Damper
+from hf_diloco.protocol.syncer.ending.deliveries import Deliveries
+from hf_diloco.protocol.syncer.ending.delivery_times import DeliveryTimes
+from hf_diloco.protocol.syncer.ending.departures import Departures
+from hf_diloco.protocol.syncer.ending.possible_end import PossibleEnd
+from hf_diloco.protocol.syncer.ending.stages import MERGING, Ending, RunPhase, SaveFinal
+from hf_diloco.protocol.syncer.faults.detection import Verdict
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED, STARTED, Activity, Connection, Event
+from hf_diloco.protocol.syncer.membership.members import Member, Members
+from hf_diloco.protocol.syncer.membership.roster import Recovered, RetireLearner, Roster
+from hf_diloco.protocol.syncer.membership.standings import Standings
+from hf_diloco.protocol.syncer.membership.start_gate import StartGate
+from hf_diloco.protocol.syncer.membership.supplier import ReplaceSupplier, Supplier
+from hf_diloco.protocol.syncer.merging.answers import Answers
+from hf_diloco.protocol.syncer.merging.crashes import Crashes
+from hf_diloco.protocol.syncer.merging.due_fragments import DueFragments
+from hf_diloco.protocol.syncer.merging.open_rounds import (
     AcceptUpdate,
     DiscardRound,
     MergeRound,
@@ -44,18 +47,15 @@ from hf_diloco.protocol.syncer.open_rounds import (
     OpenRounds,
     RejectUpdate,
 )
-from hf_diloco.protocol.syncer.possible_end import PossibleEnd
-from hf_diloco.protocol.syncer.publisher import Publisher
-from hf_diloco.protocol.syncer.rivals import Rivals
-from hf_diloco.protocol.syncer.roster import Recovered, RetireLearner, Roster
-from hf_diloco.protocol.syncer.shares import WorkShares
-from hf_diloco.protocol.syncer.standings import Standings
-from hf_diloco.protocol.syncer.start_gate import StartGate
-from hf_diloco.protocol.syncer.supplier import ReplaceSupplier, Supplier
-from hf_diloco.protocol.syncer.traffic import Traffic
+from hf_diloco.protocol.syncer.merging.rivals import Rivals
+from hf_diloco.protocol.syncer.merging.shares import WorkShares
+from hf_diloco.protocol.syncer.progress.workload import Workload
+from hf_diloco.protocol.syncer.transfers.downloads import Downloads
+from hf_diloco.protocol.syncer.transfers.flow import Flow
+from hf_diloco.protocol.syncer.transfers.publisher import Publisher
+from hf_diloco.protocol.syncer.transfers.traffic import Traffic
 from hf_diloco.protocol.syncer.waits import Waits
 from hf_diloco.protocol.syncer.warning import Warn
-from hf_diloco.protocol.syncer.workload import Workload
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
 Action = (

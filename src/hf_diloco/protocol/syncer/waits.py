@@ -14,10 +14,11 @@ from collections.abc import Iterator
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, NEGLIGIBLE_SHARE
-from hf_diloco.protocol.syncer.deliveries import Deliveries
-from hf_diloco.protocol.syncer.ending import LONG_PAUSE_SECONDS, Ending, RunPhase
-from hf_diloco.protocol.syncer.hangs import hang_timeout, owes_heartbeats
-from hf_diloco.protocol.syncer.member_states import (
+from hf_diloco.protocol.syncer.ending.deliveries import Deliveries
+from hf_diloco.protocol.syncer.ending.possible_end import PossibleEnd
+from hf_diloco.protocol.syncer.ending.stages import LONG_PAUSE_SECONDS, Ending, RunPhase
+from hf_diloco.protocol.syncer.membership.hangs import hang_timeout, owes_heartbeats
+from hf_diloco.protocol.syncer.membership.member_states import (
     FINISHED,
     LINKED,
     RELEASED,
@@ -28,9 +29,8 @@ from hf_diloco.protocol.syncer.member_states import (
     Instruction,
     Standing,
 )
-from hf_diloco.protocol.syncer.members import IDLE_SECONDS, RETURN_SECONDS, Member, Members
-from hf_diloco.protocol.syncer.possible_end import PossibleEnd
-from hf_diloco.protocol.syncer.workload import Workload
+from hf_diloco.protocol.syncer.membership.members import IDLE_SECONDS, RETURN_SECONDS, Member, Members
+from hf_diloco.protocol.syncer.progress.workload import Workload
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 
 

@@ -12,7 +12,7 @@ from hf_diloco.algorithm.auxiliary_average import AuxiliaryAverage
 from hf_diloco.core.auxiliary import MAX_RETURNED_BYTES, OPTIMIZER_SUMMARY, smallest_within
 from hf_diloco.core.packing import is_finite, pack_tensors, unpack_tensors
 from hf_diloco.errors import MessageError
-from hf_diloco.protocol.syncer.auxiliary_acceptance import Upload
+from hf_diloco.protocol.syncer.auxiliary.acceptance import Upload
 
 _MAX_SUMMARIES = 32  # A run whose machines each bring a new dataset keeps only the newest ones.
 

@@ -1,4 +1,4 @@
-"""Keeps the parameters that an average has replaced. See :mod:`hf_diloco.protocol.syncer.anchors`."""
+"""Keeps the parameters that an average has replaced. See :mod:`hf_diloco.protocol.syncer.merging.anchors`."""
 
 from __future__ import annotations
 

@@ -18,6 +18,7 @@ from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, en
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import average_in_
 from hf_diloco.algorithm.grid import encode_exactly, round_to_grid_
+from hf_diloco.algorithm.kernels import arithmetic_for
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.outer import Descent
 from hf_diloco.algorithm.rules.base import Context
@@ -27,7 +28,6 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import MessageError
-from hf_diloco.kernels import arithmetic_for
 from hf_diloco.protocol.messages import (
     EXACT_FORMAT,
     CatchUp,
@@ -41,7 +41,7 @@ from hf_diloco.protocol.messages import (
 )
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.protocol.syncer.disk_policy import spares_disk
-from hf_diloco.protocol.syncer.link_policy import PRECISE_FORMAT, finest_formats, relative_size
+from hf_diloco.protocol.syncer.transfers.link_policy import PRECISE_FORMAT, finest_formats, relative_size
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.global_model.differences import RecentDifferences
 from hf_diloco.storage.global_model.gate import FragmentGate

@@ -24,7 +24,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.protocol.length import DataRead
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec

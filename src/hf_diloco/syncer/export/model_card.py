@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.algorithm.rules import rule_of
-from hf_diloco.catalog.catalog import Catalog
 from hf_diloco.core.model_notes import ModelNotes
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.files import write_whole
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload

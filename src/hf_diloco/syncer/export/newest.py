@@ -14,9 +14,9 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
+from hf_diloco.algorithm.kernels import arithmetic_for
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.kernels import arithmetic_for
 from hf_diloco.protocol.shards import owner_of
 from hf_diloco.storage import events
 from hf_diloco.storage.auxiliary_journal import read_auxiliary

@@ -12,10 +12,10 @@ from typing import TypeVar
 
 from torch import Tensor
 
-from hf_diloco.catalog.catalog import Catalog
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import events
+from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.checkpoint import checkpoints_by_step, load_tensors
 from hf_diloco.storage.evaluated import keep_evaluated, stored_in
 from hf_diloco.storage.files import NotWrittenError

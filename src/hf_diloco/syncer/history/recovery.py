@@ -10,7 +10,7 @@ from typing import NamedTuple
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.messages import Version
 from hf_diloco.protocol.shards import STOPPED_WAITING
-from hf_diloco.protocol.syncer.roster import Recovered
+from hf_diloco.protocol.syncer.membership.roster import Recovered
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.saved_run import History, SavedRun

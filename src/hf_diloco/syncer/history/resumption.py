@@ -10,13 +10,13 @@ import shlex
 from collections.abc import Sequence
 from typing import Any
 
-from hf_diloco.catalog.catalog import Catalog
 from hf_diloco.core.settings import MAY_CHANGE, SyncerConfig, copy_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Version
 from hf_diloco.storage import events
+from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.evaluated import ambiguity_warning, keep_evaluated, stored_in
 from hf_diloco.storage.files import write_whole

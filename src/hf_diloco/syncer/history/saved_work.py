@@ -14,8 +14,8 @@ from typing import NamedTuple
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.saved_work import SavedWork, Work
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import Connection
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.syncer.status.accounting import Account
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.ancestry import Ancestry
-from hf_diloco.protocol.syncer.loss_spikes import Datasets, RecoveryDetector, Spike, SpikeDetector
+from hf_diloco.protocol.syncer.faults.loss_spikes import Datasets, RecoveryDetector, Spike, SpikeDetector
 from hf_diloco.storage.rollback import Rollback, all_checkpoints, fallback_step, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import Facts

@@ -27,8 +27,8 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
-from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.membership.member_states import Connection
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.learners.differences import accepted_differences, libraries_note, model_mismatch, model_warnings

@@ -20,9 +20,9 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.auxiliary_acceptance import Upload
-from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
-from hf_diloco.protocol.syncer.members import Members
+from hf_diloco.protocol.syncer.auxiliary.acceptance import Upload
+from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
+from hf_diloco.protocol.syncer.membership.members import Members
 from hf_diloco.storage.global_model.auxiliary import AuxiliaryState
 from hf_diloco.syncer.status.accounting import Ledger
 

@@ -11,14 +11,14 @@ from torch import Tensor
 from hf_diloco.core.auxiliary import MAX_TAPED_BYTES, OPTIMIZER_SUMMARY, large_names, smallest_within
 from hf_diloco.core.quality_warnings import outdated_tensors_warning
 from hf_diloco.links.base import SyncerLinks
-from hf_diloco.model.digests import hash_tensor
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.shard_messages import UpdateArrived
-from hf_diloco.protocol.syncer.auxiliary_acceptance import AuxiliaryAcceptance, Upload
-from hf_diloco.protocol.syncer.auxiliary_handover import RunValues, kept_in_reset, kept_on_joining
+from hf_diloco.protocol.syncer.auxiliary.acceptance import AuxiliaryAcceptance, Upload
+from hf_diloco.protocol.syncer.auxiliary.handover import RunValues, kept_in_reset, kept_on_joining
 from hf_diloco.storage import events
 from hf_diloco.storage.auxiliary_journal import write_auxiliary
+from hf_diloco.storage.base_model.digests import hash_tensor
 from hf_diloco.storage.global_model.auxiliary import AuxiliaryState, of_model
 from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.journal import Journal

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import torch
 
-from hf_diloco.model.base_files import MAX_SUBFOLDERS, cached_revisions, map_tensors
-from hf_diloco.model.digests import hash_tensor
 from hf_diloco.protocol import messages as ms
+from hf_diloco.storage.base_model.digests import hash_tensor
+from hf_diloco.storage.base_model.files import MAX_SUBFOLDERS, cached_revisions, map_tensors
 from hf_diloco.storage.global_model.initialization import MappedPart, MappedTensor
 from hf_diloco.syncer.learners.hub_download import DownloadError, FileTooLargeError, HubDownloader, HubFile
 

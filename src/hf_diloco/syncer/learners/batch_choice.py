@@ -13,7 +13,7 @@ from hf_diloco.core.quality_warnings import LARGE_BATCH_RISK, is_batch_too_large
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import StepSpec
-from hf_diloco.protocol.syncer.recipe import Recipe
+from hf_diloco.protocol.syncer.progress.recipe import Recipe
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape

@@ -3,16 +3,16 @@
 | A difference in | Result | Found by |
 |---|---|---|
 | Library versions, attention backend | Accepted | ``_RULES`` |
-| The dtype of frozen weights | Accepted | ``model/frozen.py`` |
+| The dtype of frozen weights | Accepted | ``base_model/frozen.py`` |
 | The dtype of trained weights | Reported | ``_RULES`` |
-| The date or the time zone | Accepted: chat templates get the run's date. | ``integrations/shared/run_date.py`` |
+| The date or the time zone | Accepted: chat templates get the run's date. | ``integrations/shared/setup/run_date.py`` |
 | Columns beside the tokens, or where tokens are truncated | Accepted | ``data/leases/identity.py`` |
 | The order of a stream's files | Accepted | ``data/leases/matching.py`` |
 | Locale, line ends, the order of other files | Reported if the examples differ | ``data/leases/identity.py`` |
 | Chat template, extra tokens, model configuration, adapter dropout | Reported | ``_RULES`` |
 | The name of a label or a reserved token | Reported, unless a name has moved to another id | ``_renamed`` |
 | The checkpoint that the script loads | Reported if its name and its weights differ | ``_other_checkpoint`` |
-| Model revision, quantization | Refused if weights differ that the run does not store | ``model/frozen.py`` |
+| Model revision, quantization | Refused if weights differ that the run does not store | ``base_model/frozen.py`` |
 | The ids of tokens or labels, other adapter settings | Refused | ``_RULES`` |
 
 ``data/leases/declaration.py`` lets the user overrule a difference in the examples.
@@ -25,9 +25,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from hf_diloco.core.fragments import first_difference
-from hf_diloco.model.frozen import frozen_difference
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello
 from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, Trait, TraitKind
+from hf_diloco.storage.base_model.frozen import frozen_difference
 from hf_diloco.storage.run_spec import RunSpec
 
 

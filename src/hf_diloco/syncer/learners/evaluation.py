@@ -7,8 +7,8 @@ from collections.abc import Collection
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.members import Member
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.learners.final_evaluation import FinalEvaluation, evaluator_rank

@@ -14,9 +14,9 @@ from enum import Enum, auto
 from hf_diloco import timebase as time
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
-from hf_diloco.protocol.syncer.members import IDLE_STEPS, Member
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
+from hf_diloco.protocol.syncer.membership.members import IDLE_STEPS, Member
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.syncer.learners.score_reports import ScoreReports
 from hf_diloco.syncer.status.accounting import Ledger

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from huggingface_hub import constants
 
 from hf_diloco.errors import DiLoCoError
-from hf_diloco.model.base_files import cached_revisions
+from hf_diloco.storage.base_model.files import cached_revisions
 from hf_diloco.systems import fcntl
 
 logger = logging.getLogger(__name__)

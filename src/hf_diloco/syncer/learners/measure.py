@@ -8,11 +8,11 @@ from hf_diloco.protocol.length import Count, LoopSteps, Unit, WorkDone
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
-from hf_diloco.protocol.syncer.clock_drift import ClockDrift
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import Connection
-from hf_diloco.protocol.syncer.members import Member
-from hf_diloco.protocol.syncer.recipe import Recipe
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.member_states import Connection
+from hf_diloco.protocol.syncer.membership.members import Member
+from hf_diloco.protocol.syncer.progress.clock_drift import ClockDrift
+from hf_diloco.protocol.syncer.progress.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution

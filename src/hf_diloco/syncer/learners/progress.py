@@ -14,12 +14,12 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.saved_work import Work
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, StepSpec
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import FINISHED, Activity, Connection, Instruction
-from hf_diloco.protocol.syncer.members import Member
-from hf_diloco.protocol.syncer.recipe import Recipe
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, Activity, Connection, Instruction
+from hf_diloco.protocol.syncer.membership.members import Member
+from hf_diloco.protocol.syncer.progress.recipe import Recipe
+from hf_diloco.protocol.syncer.progress.schedules import Schedules
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
-from hf_diloco.protocol.syncer.schedules import Schedules
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape

@@ -6,14 +6,14 @@ import logging
 from pathlib import Path
 
 from hf_diloco import timebase as time
-from hf_diloco.catalog.catalog import Catalog, Offer
-from hf_diloco.catalog.scores import ScriptScore
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.hangs import HUNG_SECONDS
-from hf_diloco.protocol.syncer.member_states import Connection
+from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
+from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.rounds import Rounds
 from hf_diloco.storage import events
+from hf_diloco.storage.catalog.catalog import Catalog, Offer
+from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.status.offers import kept_model
 from hf_diloco.syncer.status.scores import describe_best

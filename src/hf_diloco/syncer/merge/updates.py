@@ -13,8 +13,8 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
-from hf_diloco.protocol.syncer.fault_detection import FaultDetector, Verdict
-from hf_diloco.protocol.syncer.open_rounds import AcceptUpdate, MergeRound
+from hf_diloco.protocol.syncer.faults.detection import FaultDetector, Verdict
+from hf_diloco.protocol.syncer.merging.open_rounds import AcceptUpdate, MergeRound
 from hf_diloco.storage import events
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, journal_entry

@@ -14,7 +14,7 @@ from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.shards import COORDINATOR, fragments_of
-from hf_diloco.protocol.syncer.link_policy import allows_lagging
+from hf_diloco.protocol.syncer.transfers.link_policy import allows_lagging
 from hf_diloco.storage.rollback import NUM_HOURLY, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun

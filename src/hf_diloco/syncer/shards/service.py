@@ -15,10 +15,10 @@ from functools import partial
 from torch import Tensor
 
 import hf_diloco
+from hf_diloco.algorithm.kernels import check_environment
 from hf_diloco.core.factories import require_registered
 from hf_diloco.core.settings import SyncerConfig, config_to_dict
 from hf_diloco.errors import ConfigError, DiLoCoError, LearnerRefusedError
-from hf_diloco.kernels import check_environment
 from hf_diloco.links.base import LearnerLink, LinkDown, LinkEvent, LinkUp, Received, SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Goodbye, Hello, Progress
-from hf_diloco.protocol.syncer.fault_detection import Verdict
-from hf_diloco.protocol.syncer.member_states import Standing
-from hf_diloco.protocol.syncer.members import RETIRED
+from hf_diloco.protocol.syncer.faults.detection import Verdict
+from hf_diloco.protocol.syncer.membership.member_states import Standing
+from hf_diloco.protocol.syncer.membership.members import RETIRED
 from hf_diloco.storage import events
 from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
 from hf_diloco.storage.status_file import LearnerStatus, Status, Tokens

@@ -93,7 +93,7 @@ class ProcessLoad:
             self._cpu_seconds = _cpu_seconds_by_pid()
             if self._sampled_at is not None:
                 used = sum(max(seconds - before.get(pid, 0.0), 0.0) for pid, seconds in self._cpu_seconds.items())
-                from hf_diloco.kernels import num_cores  # it loads PyTorch, which the report does not need
+                from hf_diloco.algorithm.kernels import num_cores  # it loads PyTorch, which the report does not need
 
                 self._fraction = used / (now - self._sampled_at) / num_cores()
             self._sampled_at = now

@@ -1,7 +1,7 @@
 """Builds the status that the syncer publishes.
 
 To add a field, declare it in ``storage/status_file.py`` and set it here. It then appears in ``status.json`` and, if it
-is a number, in the metrics. ``monitoring/formatting.py`` decides what the terminal shows.
+is a number, in the metrics. ``syncer/monitoring/formatting.py`` decides what the terminal shows.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from dataclasses import dataclass
 import msgspec
 
 import hf_diloco
-from hf_diloco.catalog.catalog import Catalog
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol.length import Unit
-from hf_diloco.protocol.syncer.ending import RunPhase
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
+from hf_diloco.protocol.syncer.ending.stages import RunPhase
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
+from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.saved_run import History, SavedRun
 from hf_diloco.storage.status_file import OVER, Status

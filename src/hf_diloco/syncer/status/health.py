@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.syncer.member_states import FINISHED, LINKED
-from hf_diloco.protocol.syncer.members import Member, Members
-from hf_diloco.protocol.syncer.participation import Participation
+from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
+from hf_diloco.protocol.syncer.membership.members import Member, Members
+from hf_diloco.protocol.syncer.membership.participation import Participation
 from hf_diloco.storage import events
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status

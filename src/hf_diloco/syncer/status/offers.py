@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from hf_diloco.catalog.catalog import Catalog, Offer
-from hf_diloco.catalog.scores import NUM_RECENT
+from hf_diloco.storage.catalog.catalog import Catalog, Offer
+from hf_diloco.storage.catalog.scores import NUM_RECENT
 from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.status_file import BetterModel, KeptModel, ScriptResults, Status
 

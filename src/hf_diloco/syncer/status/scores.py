@@ -7,7 +7,7 @@ import os
 import shlex
 from pathlib import Path
 
-from hf_diloco.catalog.scores import ScriptScore
+from hf_diloco.storage.catalog.scores import ScriptScore
 from hf_diloco.storage.status_file import KeptModel, Status
 
 # If the syncer's checkpoint is further from the evaluated weights, the learner's is named too.

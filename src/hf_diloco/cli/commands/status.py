@@ -1,0 +1,69 @@
+"""Implements the ``hf-diloco status`` command."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated
+
+import typer
+
+from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.status_file import NO_SYNCER, OVER, Status, as_status
+from hf_diloco.syncer.monitoring.formatting import network_of_learner, rate, size
+from hf_diloco.syncer.monitoring.status import ask_status, is_address, show_status
+
+
+def status(
+    run: Annotated[str, typer.Argument(metavar="RUN_DIR|HOST:PORT", help="Run directory or syncer address.")],
+    watch: Annotated[bool, typer.Option("--watch", help="Keep updating until the run ends.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print each status as one line of JSON.")] = False,
+    join: Annotated[bool, typer.Option("--join", help="Print the command that adds a learner.")] = False,
+) -> None:
+    """Show the progress of a run and the state of its learners.
+
+    The syncer updates the status once a second. From another machine, pass HOST:PORT and set HF_DILOCO_TOKEN_FILE to
+    a copy of the run's auth token.
+    """
+    if join:
+        typer.echo(_how_to_join(run))
+    else:
+        show_status(run, watch=watch, as_json=as_json)
+
+
+def _how_to_join(run: str) -> str:
+    """Return the command that adds a learner, with its estimated throughput and traffic."""
+    from hf_diloco.launcher.instructions import TOKEN_COPY, join_command, join_instructions  # slow to import
+
+    found = as_status(ask_status(run))
+    if not found:
+        raise DiLoCoError(f"The syncer of {run} is still starting. Try again in a moment.")
+    if (state := found.state) in OVER:
+        raise DiLoCoError(f"The run in {run} has {state}: there is no syncer to join.")
+    if state == NO_SYNCER:
+        raise DiLoCoError(f"The syncer of {run} is not running. Restart it before adding a learner.")
+    if is_address(run):
+        command = join_command(run, os.environ.get("HF_DILOCO_TOKEN_FILE", TOKEN_COPY))
+        lines = f"Start your training script on this machine:\n  {command}"
+    else:
+        lines = join_instructions(found.address, RunDirectory(run, create=False))
+    lines += "\nTo replace a learner that is gone, add --learner-id with its id."
+    if found.num_shards and sum(row.is_connected for row in found.learners) >= found.num_shards:
+        lines += (
+            f"\nAll {found.num_shards} data shards are taken. If the script calls shard_dataset, a new learner "
+            "repeats another learner's data. Set --data-shards at the start of a run to leave room for more learners."
+        )
+    return f"{lines}\n{_describe_one_more_learner(found)}".rstrip()
+
+
+def _describe_one_more_learner(status: Status) -> str:
+    """Estimate the throughput and traffic of an additional learner, based on the active learners."""
+    training = [row for row in status.learners if row.state == "training" and row.tokens_per_second]
+    if not training or not status.model_bytes:
+        return ""
+    tokens = sum(row.tokens_per_second or 0 for row in training)
+    up, down, early = network_of_learner(status)
+    return (
+        f"A similar machine would add {rate(tokens / len(training))} tokens/s to the current {rate(tokens)}. It would "
+        f"download {size(status.model_bytes)} to join, then upload {size(up)}/s and download {size(down)}/s{early}."
+    )

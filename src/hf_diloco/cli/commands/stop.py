@@ -1,0 +1,94 @@
+"""Implements the ``hf-diloco stop`` command."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.run_format import check_format
+from hf_diloco.storage.status_file import OVER, Status
+from hf_diloco.storage.stop_request import StopRequest
+from hf_diloco.syncer.monitoring.result import better_model_lines, saved_loss_line, selection_lines
+
+_POLL_SECONDS = 0.5
+_FIRST_FORMAT_WITH_STOP = 5
+
+
+def stop(
+    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="The syncer's run directory.")],
+    timeout_seconds: Annotated[
+        float, typer.Option(metavar="SECONDS", min=0, help="How long the syncer waits for the learners' last steps.")
+    ] = 1800.0,
+) -> None:
+    """Stop a run on all machines, so that it can be resumed without losing a step.
+
+    Each learner completes its step, waits until it is merged, saves a checkpoint and exits. The syncer then saves the
+    global model and exits. To resume the run, repeat the commands that started it.
+
+    The command waits for the syncer. Its exit code is 1 if a connected learner's steps were not all merged.
+    """
+    if not math.isfinite(timeout_seconds):
+        raise ConfigError(f"--timeout-seconds must be a finite number, not {timeout_seconds}.")
+    directory = RunDirectory.of_run(run_dir)
+    before = directory.load_status()
+    try:
+        if directory.is_in_use():
+            _stop_syncer(directory, timeout_seconds)
+    except OSError as error:
+        raise DiLoCoError(f"The run directory {directory.path} cannot be written: {error}.") from error
+    status = directory.load_status()
+    if status.state not in OVER:
+        raise DiLoCoError(
+            f"The syncer of {directory.path} has died, so its learners may still be training. Start it again, and "
+            "repeat this command once they have reconnected."
+        )
+    other_models = [*better_model_lines(status, directory.path), *selection_lines(status, directory.model)]
+    for line in filter(None, [saved_loss_line(status), *other_models]):
+        typer.echo(line)
+    if status.state == "finished":
+        typer.echo(f"The run has finished. The global model is in {directory.model}")
+        return
+    typer.echo(f"The run is stopped at step {status.outer_step:,}. To resume it, repeat the commands that started it.")
+    if not _report_learners(before, status):
+        raise typer.Exit(1)
+
+
+def _stop_syncer(directory: RunDirectory, timeout_seconds: float) -> None:
+    if check_format(directory.path) < _FIRST_FORMAT_WITH_STOP:
+        raise DiLoCoError(
+            "This run's syncer is from an earlier release. Stop each learner with Ctrl-C or SIGTERM, and then the "
+            "syncer."
+        )
+    typer.echo(f"Waiting up to {timeout_seconds:g} s for the learners' last steps, and then for the syncer to save...")
+    request = StopRequest(directory.path)
+    request.write(timeout_seconds)
+    while directory.is_in_use():
+        if request.read() is None:  # a syncer that was still starting has discarded it
+            request.write(timeout_seconds)
+        time.sleep(_POLL_SECONDS)
+    request.clear()
+
+
+def _report_learners(before: Status, after: Status) -> bool:
+    """Name the learners that did not stop in good order. Return whether all connected ones were merged completely."""
+    lost_before = {row.learner_id: row.tokens_lost for row in before.learners}
+    connected = {row.learner_id for row in before.learners if row.is_connected}
+    absent = {row.learner_id for row in before.learners if row.state == "absent" and before.state not in OVER}
+    is_complete = True
+    for row in after.learners:
+        num_tokens = row.tokens_trained - row.tokens_merged - lost_before.get(row.learner_id, 0)
+        if num_tokens > 1:  # the counts are rounded
+            typer.echo(
+                f"Learner {row.learner_id} has {num_tokens:,} tokens that were not merged. If it is still running, "
+                "stop it with Ctrl-C or SIGTERM, and resume it from the checkpoint that it saves."
+            )
+            is_complete = is_complete and row.learner_id not in connected
+        elif row.learner_id in absent:
+            typer.echo(f"Learner {row.learner_id} was disconnected. Check that it is not still training.")
+    return is_complete

@@ -1,0 +1,1 @@
+"""What a script's own callbacks see of the run."""

@@ -1,0 +1,109 @@
+"""Shows the final global model to the last ``on_step_end`` of the callbacks, and saves what they write into it.
+
+Their edits reach the syncer as an amendment. See :mod:`hf_diloco.syncer.learners.amendments`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+import torch.distributed as dist
+from torch import Tensor
+
+from hf_diloco.core.packing import is_finite
+from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.model.changes import ChangeDetector
+from hf_diloco.learner.model.stored import Stored
+
+logger = logging.getLogger(__name__)
+
+
+class LastStep:
+    """Finds and uploads the edits of the final model. Use it on all ranks, after joining."""
+
+    def __init__(self, member: Membership) -> None:
+        self._member = member
+        self._parameters = member.parameters
+        self._link = member.learner.reports if isinstance(member.learner, Leader) else None
+        self._shapes = {name: stored.shape for name, stored in member.parameters.run_tensors().items()}
+        self._state_changes = ChangeDetector(self._state())
+        self._is_watching = False
+        self._checksums: dict[str, int] = {}  # of the trained weights, after the last `on_step_end`
+        self._unsaved: set[str] = set()
+        self._values: dict[str, Tensor] = {}
+        self.awaits_train_end = False  # Trained weights are edited, and that event may still swap them back.
+
+    def finish_first(self, ending: Callable[[], None]) -> None:
+        """Call ``ending`` now, unless the model has changing state, whose last values all learners must average."""
+        if self._on_any_rank(self._parameters.buffer_names() or self._changed_state()):
+            return
+        if self._link is not None:
+            self._link.expects_amendment = True
+        ending()
+        self._is_watching = self._member.holds_global
+        self._state_changes = ChangeDetector(self._state())
+
+    def after_callbacks(self) -> None:
+        """Amend the model, unless trained weights have changed, which may be swapped only for the last evaluation."""
+        if self._is_watching:
+            self._checksums = self._parameters.checksums()
+            edited = self._checksums.items() - self._member.learner.checksums.items()
+            self._unsaved = self._on_any_rank({name for name, _ in edited})
+            if not self._unsaved:
+                self.amend()
+            self._member.has_edited_final_model = bool(self._unsaved or self._values)
+
+    def amend(self) -> None:
+        """Read the edits that have lasted, and upload them unless :attr:`awaits_train_end`. Idempotent."""
+        if not self._is_watching:
+            return
+        self._is_watching = False
+        member = self._member
+        if self._unsaved and all(member.data.gather(self._parameters.checksums() == self._checksums)):
+            self._global_checksums = member.learner.checksums
+            member.learner.checksums = self._checksums
+            self.awaits_train_end = True
+        else:
+            self._unsaved.clear()
+        self._unsaved |= self._on_any_rank(self._changed_state())
+        self._values = self._parameters.read_whole(self._unsaved)
+        if not self.awaits_train_end:
+            self._upload()
+
+    def after_train_end(self) -> None:
+        """Upload the edits, without the trained weights if a callback has restored the global ones."""
+        # If the edit has not touched the shard of rank 0, the checksums cannot show a swap.
+        if self._checksums != self._global_checksums and self._parameters.checksums() == self._global_checksums:
+            self._unsaved -= self._checksums.keys()
+        self._upload()
+
+    def _upload(self) -> None:
+        values = {name: one for name, one in self._values.items() if name in self._unsaved}
+        usable = {name: one for name, one in values.items() if one.shape == self._shapes.get(name) and is_finite(one)}
+        if self._link is not None and self._link.amend(usable, self._member.shutdown.interrupted):
+            self._unsaved -= usable.keys()
+        if dist.is_initialized():  # `on_train_end` may destroy the process group.
+            self._member.learner.wait_for_leader()
+
+    def warn_if_unsaved(self) -> None:
+        """Tell the user about an edit that was invalid or whose upload has failed."""
+        if self._unsaved and self._link is not None:
+            logger.warning(
+                "%s A callback has changed %r at the last step, but the syncer has not confirmed that it is saved, so "
+                "RUN_DIR/model may lack the change. Use the model that the script saves.",
+                self._member,
+                min(self._unsaved),
+            )
+
+    def _on_any_rank(self, names: set[str]) -> set[str]:
+        return set().union(*self._member.data.gather(names))
+
+    def _changed_state(self) -> set[str]:
+        self._state_changes.check(self._state(), wait=True)
+        return self._state_changes.changed
+
+    def _state(self) -> dict[str, Stored]:
+        tensors = self._parameters.auxiliary_tensors()
+        return {name: tensors[name] for name in self._parameters.saved_names()}

@@ -1,0 +1,1 @@
+"""Trainer's directories, checkpoints and uploads."""

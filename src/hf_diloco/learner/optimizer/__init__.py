@@ -1,0 +1,1 @@
+"""Adapts a script's inner optimizer to the run."""

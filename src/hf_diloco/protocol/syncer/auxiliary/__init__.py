@@ -1,0 +1,1 @@
+"""Decisions about the state that changes without gradients."""

@@ -1,0 +1,1 @@
+"""Whether the learners of a run are damped and its merges whitened."""

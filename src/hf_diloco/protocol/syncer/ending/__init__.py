@@ -1,0 +1,1 @@
+"""How the last updates of a learner or of a run are delivered."""

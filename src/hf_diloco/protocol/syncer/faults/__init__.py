@@ -1,0 +1,1 @@
+"""Detects faulty learners and spikes of the loss."""

@@ -1,0 +1,1 @@
+"""Which learners are in a run, in which state, and whose work counts."""

@@ -1,0 +1,1 @@
+"""What is sent over each link, in which format and when."""

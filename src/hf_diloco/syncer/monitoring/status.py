@@ -1,0 +1,150 @@
+"""Reads and prints the status of a run. Avoids importing typer to keep startup fast."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.storage import resume_command, status_file
+from hf_diloco.storage.run_format import check_format
+from hf_diloco.storage.status_file import Status, as_status
+from hf_diloco.syncer.monitoring.formatting import plain_lines
+from hf_diloco.syncer.monitoring.periodic import PeriodicStatus
+from hf_diloco.syncer.monitoring.result import kept_model_lines
+
+_ANSWER_SECONDS = 5.0
+
+
+def show_status(run: str, *, watch: bool = False, as_json: bool = False) -> None:
+    """Print the status of a run.
+
+    Args:
+        run: A run directory, or the syncer's ``HOST:PORT``.
+        watch: Keep printing changes until the run ends.
+        as_json: Print each status as one line of JSON.
+
+    Raises:
+        ConfigError: ``run`` is not a run directory.
+        DiLoCoError: The status cannot be read or, without ``watch``, has not been written yet.
+    """
+    run_dir = Path(run)
+    was_silent = False
+    periodic = PeriodicStatus()
+    new_notices: Callable[[], list[str]] = list
+    if watch:
+        from hf_diloco.syncer.monitoring.notices import Notices
+
+        new_notices = Notices(run_dir / "tape.jsonl").poll
+    with contextlib.ExitStack() as stack, contextlib.suppress(KeyboardInterrupt):
+        display = None
+        if sys.stdout.isatty() and not as_json:
+            from rich.console import Console
+
+            from hf_diloco.syncer.monitoring.display import Display
+
+            display = stack.enter_context(Display(Console(highlight=False), run_dir if run_dir.exists() else None))
+        for found in statuses(run, watch=watch, every_seconds=5.0 if display is None else 0.5):
+            if as_json:
+                print(json.dumps(found), flush=True)
+                continue
+            status = as_status(found)
+            if display is None:
+                is_last = not watch or status.state in status_file.OVER
+                for line in (*new_notices(), *(plain_lines(status) if is_last else periodic.due(status))):
+                    print(line, flush=True)
+            else:
+                for notice in new_notices():
+                    display.message(notice, style="yellow")
+                display.update(status)
+            is_silent = run_dir.exists() and (status.state == "stopped" or status.written_at is not None)
+            if is_silent and not was_silent:
+                lines = [*kept_model_lines(status, run_dir), _resume_hint(run_dir, status)]
+                print("\n".join(lines), file=sys.stderr, flush=True)
+            was_silent = is_silent
+
+
+def _resume_hint(run_dir: Path, status: Status) -> str:
+    silence = ""
+    if status.written_at is not None:
+        silence = f"The syncer last reported {time.time() - status.written_at:,.0f} s ago. "
+    if status.state == status_file.SILENT and status.is_local:
+        return f"{silence}It is still running, as process {status.pid}."
+    with contextlib.suppress(OSError):
+        return f"{silence}To resume the run: {(run_dir / resume_command.NAME).read_text('utf-8', errors='replace')}"
+    option = f"--run-dir {shlex.quote(str(run_dir))}"
+    return (
+        f"{silence}To resume, run `hf-diloco launch --resume {option}` with the same options and script. If you "
+        f"started the syncer separately, run `hf-diloco syncer {option}` with the same options instead."
+    )
+
+
+def statuses(run: str, *, watch: bool, every_seconds: float) -> Iterator[dict[str, Any]]:
+    """Yield the current status as a dict and, if ``watch`` is set, every change to it. See :func:`show_status`."""
+    last: dict[str, Any] | None = None
+    while True:
+        found = ask_status(run)
+        if not found and not watch:
+            raise DiLoCoError(f"The syncer of {run} has not written a status yet. Use --watch to wait for it.")
+        if found and found != last:
+            yield found
+        elif last is None:
+            print(f"Waiting for the syncer of {run} (Ctrl-C to quit). Logs: {Path(run) / 'logs'}", file=sys.stderr)
+        last = found
+        if not watch or as_status(found).state in status_file.OVER:
+            return
+        time.sleep(every_seconds)
+
+
+def ask_status(run: str) -> dict[str, Any]:
+    """Fetch the status from a run directory or syncer address. Return an empty dict if there is no status yet."""
+    return _ask(run) if is_address(run) else _read(Path(run))
+
+
+def is_address(run: str) -> bool:
+    """Return whether ``run`` is ``HOST:PORT`` rather than a path."""
+    return run.rpartition(":")[2].isdigit() and not Path(run).exists()
+
+
+def _ask(address: str) -> dict[str, Any]:
+    from hf_diloco.config import DiLoCoPlugin
+    from hf_diloco.links.port.inquiry import ask
+    from hf_diloco.links.port.token import read_token
+
+    plugin = DiLoCoPlugin(syncer=address, learner_id=0)
+    try:
+        answer = ask(*plugin.address, read_token(plugin.read_token()), _ANSWER_SECONDS)
+        return status_file.without_live_values(answer.status)
+    except DiLoCoError:
+        raise
+    except (OSError, EOFError) as error:
+        raise DiLoCoError(
+            f"The syncer at {address} does not answer ({error}). If the run is still active, check the connection "
+            f"with `hf-diloco doctor {shlex.quote(address)}`."
+        ) from error
+
+
+def _read(run_dir: Path) -> dict[str, Any]:
+    check_format(run_dir)
+    try:
+        return status_file.load_status(run_dir / status_file.NAME)
+    except FileNotFoundError:
+        from hf_diloco.storage.run_directory import RunDirectory
+
+        directory = RunDirectory(run_dir, create=False)
+        if directory.has_tape:
+            raise ConfigError(
+                f"{run_dir} has no status. If it is a new branch, start its syncer. If it was simulated, or its status "
+                "was deleted, use `hf-diloco report`."
+            ) from None
+        if directory.checkpoints.is_dir():
+            return {}
+        raise ConfigError(f"{run_dir} is not a run directory. Pass the --run-dir of a run.") from None
+    except (OSError, TypeError, ValueError) as error:
+        raise DiLoCoError(f"The status of the run cannot be read: {error}") from error

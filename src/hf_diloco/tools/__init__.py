@@ -1,0 +1,1 @@
+"""Tools for experiments and analysis. Training needs none of them."""

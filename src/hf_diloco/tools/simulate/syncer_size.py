@@ -1,0 +1,46 @@
+"""Chooses the cores and the hosts of the syncer that `hf-diloco plan` recommends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from hf_diloco.core.settings import MAX_SYNCER_SHARDS
+from hf_diloco.tools.simulate.merge_cost import SyncerCpu
+from hf_diloco.tools.simulate.plan import Needs
+
+CORE_COUNTS = (2, 4, 8, 16)  # The merges use no more by default.
+_EARLY_SHARE = 0.5  # A syncer of the right size whitens at this share of the usual interval, for the early merges.
+
+
+def sized_syncer(
+    needs_with: Callable[[SyncerCpu, int], Needs], step_seconds: float, *, may_add_shards: bool
+) -> tuple[SyncerCpu, Needs]:
+    """Return the CPU of each host, and the run, for the smallest syncer that does not hold pre-training back.
+
+    Args:
+        needs_with: Returns the recommended run for a CPU. Its second argument fixes the shards, unless it is 0.
+        step_seconds: The step time of the run.
+        may_add_shards: Whether further hosts may help if the largest one cannot whiten whole matrices.
+    """
+    largest = SyncerCpu(CORE_COUNTS[-1])
+    best = needs_with(largest, 0)
+    for cpu in map(SyncerCpu, CORE_COUNTS[:-1]):
+        needs = needs_with(cpu, 0)
+        if needs.config == best.config and _whitens(needs, cpu, step_seconds, _EARLY_SHARE):
+            return cpu, needs
+    max_shards = min(best.layout.num_fragments, MAX_SYNCER_SHARDS) if may_add_shards else 0
+    if not _whitens(best, largest, step_seconds):
+        for num_shards in range(best.config.syncer_shards + 1, max_shards + 1):
+            needs = needs_with(largest, num_shards)
+            if _whitens(needs, largest, step_seconds):
+                return largest, needs
+    return largest, best
+
+
+def _whitens(needs: Needs, cpu: SyncerCpu, step_seconds: float, interval_share: float = 1.0) -> bool:
+    """Return whether a run that may be damped has whole matrices, at a share of its usual interval."""
+    if not needs.may_damp:
+        return True
+    plan = needs.whitening(cpu, step_seconds)
+    max_interval = interval_share * max(needs.sync_every, needs.config.sync_every)
+    return plan is not None and plan.num_blocks == 1 and plan.min_interval <= max_interval

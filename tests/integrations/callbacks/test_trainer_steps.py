@@ -1,0 +1,233 @@
+"""Tests the steps that a Trainer's callbacks and its console see."""
+
+import ast
+import re
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.run_positions import position_at
+from test_distributed_data import batches, learner, table
+from trainers import adapter, make_trainer
+from transformers import ProgressCallback, TrainerCallback, TrainerState
+
+from hf_diloco import recipe_step
+from hf_diloco.integrations.trainer.adapter import _set_length
+from hf_diloco.integrations.trainer.callbacks.step_warnings import StepWarnings, is_far_behind
+from hf_diloco.integrations.trainer.console import Console
+from hf_diloco.integrations.trainer.steps import num_steps_to_skip
+from hf_diloco.protocol.length import Unit
+from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.progress.recipe import Recipe
+
+pytestmark = [pytest.mark.conformance, pytest.mark.fast]
+
+
+class AfterStep(TrainerCallback):
+    """Calls a function with the state after each step, and keeps its results."""
+
+    def __init__(self, trainer, function):
+        self.function = function
+        self.results = []
+        trainer.add_callback(self)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        self.results.append(self.function(state))
+
+
+@pytest.mark.parametrize(("unit", "length"), [("max_steps", 8), ("num_train_epochs", 1)])
+def test_trainer_without_a_checkpoint_continues_the_count_after_its_first_step(run, unit, length):
+    first = run(recipe_learners=1)
+    first.train(learner(first, 0, table(32), **{unit: length}))
+    second = run(recipe_learners=1, may_extend=True)
+    trainer = learner(second, 0, table(32), logging_steps=1, **{unit: 2 * length})
+    trainer.model.register_forward_hook(lambda model, args, output: {"loss": output["loss"] * 0 + 3})
+    seen = AfterStep(trainer, lambda state: (state.global_step, state.max_steps, recipe_step(-1)))
+    second.train(trainer)
+
+    steps, lengths, recipe_steps = zip(*seen.results, strict=True)
+    assert steps[0] == 1
+    assert recipe_steps[:7] == tuple(range(9, 16))
+    shares = [step / length for step, length in zip(steps, lengths, strict=True)]
+    assert shares[1:] == pytest.approx([step / 16 for step in range(10, 17)], abs=0.03)
+    *logs, summary = trainer.state.log_history
+    assert logs[0]["step"] == steps[1] - 1 > 8
+    assert [log["loss"] for log in logs] == [3] * 8
+    assert summary["train_loss"] == 3
+    assert recipe_step(-1) == -1
+
+
+@pytest.mark.parametrize("run_step", [38, 40])
+def test_length_and_fractional_intervals_of_a_late_learner_refer_to_the_whole_run(tmp_path, run_step):
+    trainer = make_trainer(tmp_path, max_steps=100, eval_strategy="steps", eval_steps=0.1)
+    schedule = Schedule(progress=0.8, progress_per_step=0.02, recipe_steps=100)
+    position = position_at(schedule, unit=Unit.RECIPE_STEPS, length=100)
+    joined = SimpleNamespace(schedule=schedule)
+    member = SimpleNamespace(learner=joined, feed=None, position=position, num_missed_steps=run_step)
+    _set_length(trainer, member, num_steps_to_skip(member, 0, has_epoch_limit=False))
+    assert (trainer.state.max_steps, trainer.state.eval_steps) == (50, 5)
+
+
+@pytest.mark.parametrize(("before", "after", "share"), [(2, 8, 1), (1, 4, 1), (4, 2, 1), (2, 8, 0.5)])
+def test_changed_accumulation_trains_the_batches_that_it_trains_alone(run, caplog, monkeypatch, before, after, share):
+    def with_ramp(learner_id):
+        def ramp(state):
+            if recipe_step(state.global_step) >= 4 and len(batches(trainer)) >= 4 * before:
+                trainer.args.gradient_accumulation_steps = after
+
+        arguments = {"max_steps": 10, "per_device_train_batch_size": 1, "gradient_accumulation_steps": before}
+        trainer = learner(run, learner_id, table(256), **arguments)
+        AfterStep(trainer, ramp)
+        return trainer
+
+    adapt = Recipe.adapt
+    monkeypatch.setattr(Recipe, "adapt", lambda *args: adapt(*args)._replace(batch_share=share))
+    run = run(recipe_learners=1)
+    plain, joined = with_ramp(None), with_ramp(0)
+    plain.train()
+    run.train(joined)
+    assert batches(joined) == batches(plain)
+    assert joined.state.global_step == 10 / share
+    assert caplog.text.count(f"changed gradient_accumulation_steps from {before} to {after}") == 1
+
+
+@pytest.mark.parametrize(("read", "num_warnings"), [(int, 1), (recipe_step, 0), (None, 0)])
+def test_callback_that_may_wait_for_a_step_is_warned_once(run, caplog, read, num_warnings):
+    run = run(recipe_learners=1, recipe_batch_size=1)
+    trainer = learner(run, 0, table(64), max_steps=32)
+    trainer.remove_callback(trainer.recorder)
+    if read:
+        AfterStep(trainer, lambda state: read(state.global_step))
+    with pytest.warns(UserWarning, match="batch"):
+        run.train(trainer)
+    assert len(re.findall(r"only about \d+ of the script's 32 steps.*\(AfterStep\)", caplog.text)) == num_warnings
+    assert caplog.text.count("state.global_step will") == num_warnings
+
+
+@pytest.mark.parametrize(
+    ("name", "module", "is_named"),
+    [("_Clears", "sentence_transformers.base", False), ("Ramps", "trl.trainer", True), ("_Mine", "callbacks", True)],
+)
+def test_private_callback_of_a_library_draws_no_warning(name, module, is_named, caplog):
+    class Owner(SimpleNamespace):
+        """Can be referenced weakly."""
+
+    callback = type(name, (TrainerCallback,), {"__module__": module, "on_step_end": lambda *_, **__: None})()
+    trainer = Owner(
+        args=SimpleNamespace(gradient_accumulation_steps=1),
+        state=TrainerState(global_step=10, max_steps=20),
+        callback_handler=SimpleNamespace(callbacks=[callback]),
+    )
+    member = SimpleNamespace(
+        num_missed_steps=5,
+        has_read_step=False,
+        parameters=SimpleNamespace(trainable={}),
+        learner=SimpleNamespace(has_recipe=True),
+        position=SimpleNamespace(schedule_step=50, num_script_steps=100),
+    )
+    StepWarnings(trainer, member, SimpleNamespace(is_done=True, doubtful_callbacks=[name])).after_step()
+    assert [f"({name})" in message for message in caplog.messages] == ([True, True] if is_named else [])
+
+
+@pytest.mark.parametrize(("own_step", "step", "length"), [(80, 100, 100), (10, 20, 100), (50, 100, 1000)])
+def test_limits_of_being_far_behind(own_step, step, length):
+    assert not is_far_behind(own_step, step, length)
+    assert is_far_behind(own_step - 1, step, length)
+
+
+@pytest.mark.parametrize("length", [{"max_steps": 12}, {"num_train_epochs": 1}])
+def test_bars_of_two_learners_show_the_recipe_and_end_full(run, length):
+    class KeepsBar(TrainerCallback):
+        def __init__(self, progress):
+            self.progress = progress
+
+        def on_train_begin(self, *args, **kwargs):
+            bars.append((self.progress.training_bar.total, self.progress.training_bar))
+
+    bars = []
+    run = run(recipe_learners=1, expected_learners=2)
+    trainers = [learner(run, who, table(48), disable_tqdm=False, **length) for who in range(2)]
+    for trainer in trainers:
+        trainer.add_callback(KeepsBar(trainer.callback_handler.callbacks[-1]))
+    run.train(*trainers)
+    assert [(first_total, bar.n, bar.total) for first_total, bar in bars] == [(12, 12, 12)] * 2
+
+
+def test_bar_of_a_late_learner_measures_its_speed_from_where_it_joins():
+    progress = ProgressCallback()
+    console = Console()
+    console.begin(SimpleNamespace(callback_handler=SimpleNamespace(callbacks=[progress])), 0.3, 100)
+    progress.on_train_begin(None, TrainerState(), None)
+    with progress.training_bar as bar:
+        assert (bar.initial, bar.n, bar.total, progress.current_step) == (30, 30, 100, 30)
+
+
+@pytest.mark.parametrize("disable_tqdm", [False, True])
+def test_console_prints_the_keys_of_plain_training(run, capsys, disable_tqdm):
+    class Tracker(TrainerCallback):
+        def on_log(self, *args, logs, **kwargs):
+            tracked.append(dict(logs))
+
+    def printed_keys():
+        return [list(ast.literal_eval(line)) for line in re.findall(r"{.*}", capsys.readouterr().out)]
+
+    tracked = []
+    run = run()
+    plain, joined = (learner(run, who, table(4), disable_tqdm=disable_tqdm) for who in (None, 0))
+    plain.train()
+    expected = printed_keys()
+    joined.add_callback(Tracker())
+    run.train(joined)
+    assert printed_keys() == expected != []
+    for logs in tracked, joined.state.log_history:
+        assert [sum(name.startswith("diloco/") for name in log) for log in logs] == [10, 10]
+
+
+@pytest.mark.parametrize("length", [{"max_steps": 4}, {"num_train_epochs": 1}])
+def test_saved_model_has_what_a_callback_changed_at_the_last_step(run, length):
+    run = run()
+    trainer = learner(run, 0, table(16), **length)
+    model = trainer.model
+    model.register_buffer("count", torch.zeros(1))
+    model.frozen = torch.nn.Parameter(torch.zeros(1), requires_grad=False)
+    AfterStep(trainer, lambda state: (model.count.add_(1), model.frozen.add_(2)))
+    run.train(trainer)
+    for tensors in load_file(run.directory.model / "model.safetensors"), model.state_dict():
+        assert (tensors["count"].item(), tensors["frozen"].item()) == (4, 8)
+
+
+@pytest.mark.parametrize("has_buffer", [False, True])
+def test_last_step_shows_the_global_model_unless_callbacks_could_change_stored_state(run, has_buffer):
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    trainer.model.register_buffer("count", torch.zeros(1), persistent=has_buffer)
+    seen = AfterStep(trainer, lambda state: adapter(trainer).member.holds_global)
+    run.train(trainer)
+    assert seen.results == [False, not has_buffer]
+
+
+@pytest.mark.parametrize("changed_at", [(), (1, 2), (2,)], ids=str)
+def test_last_step_shows_the_global_model_unless_a_frozen_parameter_has_changed(run, changed_at):
+    run = run()
+    trainer = learner(run, 0, table(16), max_steps=2)
+    frozen = trainer.model.frozen = torch.nn.Parameter(torch.zeros(1), requires_grad=False)
+    AfterStep(trainer, lambda state: frozen.add_(int(state.global_step in changed_at)))
+    seen = AfterStep(trainer, lambda state: adapter(trainer).member.holds_global)
+    run.train(trainer)
+    assert seen.results == [False, 1 not in changed_at]
+    assert frozen.item() == len(changed_at)
+    assert load_file(run.directory.model / "model.safetensors")["frozen"].item() == len(changed_at)
+
+
+def test_progress_by_epochs_does_not_move_in_the_steps_of_a_batch_that_was_too_large(run):
+    def need_memory(model, args, kwargs):
+        if len(kwargs["input_ids"]) > 2:
+            raise RuntimeError("CUDA out of memory.")
+
+    run = run()
+    trainer = learner(run, 0, table(12), num_train_epochs=1, auto_find_batch_size=True)
+    trainer.model.register_forward_pre_hook(need_memory, with_kwargs=True)
+    seen = AfterStep(trainer, lambda state: state.max_steps)
+    run.train(trainer)
+    assert seen.results == [6] * 6

@@ -1,0 +1,49 @@
+"""Tests that overlap between Trainers reaches the user, and that the remedy removes it."""
+
+import datasets
+import pytest
+from test_distributed_data import connection, learner, table
+
+from hf_diloco import shard_dataset
+from hf_diloco.launcher.outcome import RunResult, caveats
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.storage.status_file import as_status
+from hf_diloco.syncer.monitoring.formatting import overlap_line
+
+pytestmark = pytest.mark.fast
+
+FINISHED = RunResult(finished=True, failed_learners={}, model_dir=None, resumable=False)
+
+
+def train(run, parts, batch_size):
+    """Train for two epochs, and return the final status and the number of steps of each learner."""
+    trainers = [learner(run, who, part, per_device_train_batch_size=batch_size) for who, part in enumerate(parts)]
+    run.train(*trainers)
+    return as_status(run.syncer.status()), [len(trainer.recorder.batches) for trainer in trainers]
+
+
+@pytest.mark.filterwarnings("ignore:The data of learners")
+def test_planted_overlap_reaches_the_terminal_status_and_summary(run, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_DISTRIBUTE_DATA", "0")
+    run = run(expected_learners=2, min_quorum=2)
+    data = datasets.Dataset.from_dict({"input_ids": [divmod(number, 256) for number in range(1152)]})
+    status, steps = train(run, [data.take(640), data.skip(512)], batch_size=640)
+    in_common_epochs = 2 * min(steps) / sum(steps)  # 1, unless the run ended before a learner's second epoch
+    assert status.overlap.shared == pytest.approx(0.2 * in_common_epochs)
+    assert status.overlap.unexplained == pytest.approx(0.1 * in_common_epochs)
+    assert "The data of learners 0, 1 overlaps" in run.lines("warning")[0]["text"]
+    assert "because learners overlap" in overlap_line(status)
+    assert status.overlap.warning() in caveats(FINISHED, status, [])
+    assert latest_run(run.directory).facts.trained_sample.num_entries == status.overlap.num_sampled
+
+
+@pytest.mark.filterwarnings("ignore:The data of learners")
+@pytest.mark.parametrize("remedy", [None, "seed", "shard_dataset"])
+def test_remedies_remove_the_overlap_of_an_unseeded_shuffle(run, remedy, no_spare_data):
+    run = run(expected_learners=2, min_quorum=2)
+    parts = [table(256).shuffle(seed=0 if remedy else who) for who in range(2)]
+    if remedy == "shard_dataset":
+        parts = [shard_dataset(parts[who], num_shards=2, plugin=connection(run, who)["plugin"]) for who in range(2)]
+    overlap = train(run, parts, batch_size=128)[0].overlap
+    assert (overlap.num_sampled, overlap.unexplained) == ((512, 0) if remedy else (1024, 0.5))
+    assert bool(run.lines("warning")) == (remedy is None)

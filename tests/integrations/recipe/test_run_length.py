@@ -1,0 +1,239 @@
+"""Tests for `--epochs` and for extending a finished run."""
+
+import dataclasses
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.children import DEADLINE_SECONDS, wait_until
+from test_distributed_data import batches, connection, coverage, learner, reads, stream, table
+from trainers import adapter
+from transformers import TrainerCallback
+
+from hf_diloco import DiLoCoCallback
+from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError
+from hf_diloco.integrations.shared.saving.results import RECORD
+from hf_diloco.integrations.trainer.stack import trainer_above
+from hf_diloco.protocol.length import Tokens
+from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.syncer.damping.damper import Damper
+from hf_diloco.storage.saved_run import latest_run
+from hf_diloco.syncer.learners.measure import Measure
+from hf_diloco.syncer.status.shortfall import find_shortfall, num_make_up_steps
+
+pytestmark = [pytest.mark.conformance, pytest.mark.fast]
+
+
+def with_epochs(run, learner_id, data, epochs):
+    trainer, options = learner(run, None, data, max_steps=10), connection(run, learner_id)
+    DiLoCoCallback(dataclasses.replace(options["plugin"], epochs=epochs), link=options["link"]).attach(trainer)
+    return trainer
+
+
+def test_epochs_override_max_steps(run):
+    run = run(expected_learners=2, min_quorum=2)
+    trainers = [with_epochs(run, who, table(40), 1) for who in range(2)]
+    run.train(*trainers)
+    assert reads(*trainers) == dict.fromkeys(range(40), 1)
+    assert not run.lines("warning")
+
+
+def test_epochs_require_dataset_length(run):
+    with pytest.raises(ConfigError, match="--epochs 1 needs a training set with a length"):
+        with_epochs(run(), 0, stream(8), 1).train()
+
+
+@pytest.mark.parametrize("name", ["num_train_epochs", "max_steps"])
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_finished_run_can_be_extended(run, name, has_checkpoint):
+    unit = 1 if name == "num_train_epochs" else 10
+    seen = Counter()
+    for epochs in (1, 2, 3):
+        part = run(may_extend=True)
+        trainer = learner(part, 0, table(40), save_strategy="epoch", **{name: epochs * unit})
+        part.train(trainer, resume_from_checkpoint=has_checkpoint and epochs > 1)
+        seen += reads(trainer)
+        # A run by steps continues at the step of its final merges, which can differ from its length.
+        num_steps = 10 if name == "num_train_epochs" else 10 * epochs - part.lines("begin")[-1]["outer_step"]
+        assert len(batches(trainer)) == num_steps > 0
+        assert max(seen.values()) - min(seen.values()) <= 1
+        assert coverage(part) == [(seen.total(), 0, 0)]
+        assert trainer.recorder.rates[0] == pytest.approx(1e-3 * (num_steps - 1) / (10 * epochs))
+        torch.testing.assert_close(trainer.model.state_dict(), part.syncer.model()[0], atol=0, rtol=0)
+        assert latest_run(part.directory).history(part.directory.tape).finished
+
+
+@pytest.mark.parametrize(("learner_id", "settings"), [(0, {}), (1, {"recipe_learners": 1})])
+def test_extension_by_epochs_trains_new_data(run, learner_id, settings):
+    # The data grows, gets another epoch, and is then replaced with the first dataset, of which one epoch is left.
+    for who, size, epochs, num_passes in [(0, 12, 2, 2), (learner_id, 20, 1, 1), (learner_id, 20, 2, 1), (0, 12, 3, 1)]:
+        part = run(
+            may_extend=True, start_timeout_seconds=0, finish_wait_seconds=0, link_timeout_seconds=0.1, **settings
+        )
+        trainer = learner(part, who, table(size), num_train_epochs=epochs)
+        part.train(trainer)
+        assert reads(trainer) == dict.fromkeys(range(size), num_passes)
+        assert trainer.recorder.rates[0] > 0
+        assert find_shortfall(part.directory.load_status()) is None
+    assert coverage(part) == [(36, 0, 0), (40, 0, 0)]
+
+
+def test_extension_waits_for_a_script_that_has_its_steps(run):
+    first = run()
+    first.train(learner(first, 0, table(80), max_steps=4))
+    second = run(may_extend=True, total_steps=9)
+    second.thread.start()
+    with pytest.raises(LearnerRefusedError, match="Set max_steps=9"):
+        learner(second, 0, table(80), max_steps=4).train()
+    trainer = learner(second, 0, table(80), max_steps=9)
+    trainer.train()
+    second.thread.join(DEADLINE_SECONDS)
+    assert len(batches(trainer)) == 9 - second.lines("begin")[-1]["outer_step"] > 0
+
+
+class EndsAtStep2(TrainerCallback):
+    def __init__(self, crashes):
+        self.crashes = crashes
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == 2 and self.crashes:
+            raise OSError("the site is lost")
+        control.should_training_stop = state.global_step == 2
+
+
+def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data):
+    waits = {"finish_wait_seconds": 0, "link_timeout_seconds": 0.1}
+    first = run(**waits)
+    first.thread.start()
+    site = learner(first, 1, table(40), num_train_epochs=1)
+    site.add_callback(EndsAtStep2(crashes=True))
+    with pytest.raises(OSError, match="the site is lost"):
+        site.train()
+    adapter(site).close()
+    other = learner(first, 0, table(60), num_train_epochs=1)
+    with pytest.warns(DiLoCoWarning, match="different training set"):
+        other.train()
+    other.save_model()
+    first.thread.join(DEADLINE_SECONDS)
+    num_unread = sum(unread for _, _, unread in coverage(first))
+    assert num_unread >= 32
+
+    second = run(may_extend=True, **waits)
+    second.train(site := learner(second, 1, table(40), num_train_epochs=1))
+    assert reads(site).total() == num_unread
+    assert [unread for _, _, unread in coverage(second)] == [0, 0]
+    assert site.recorder.rates[0] > 2e-4, "the schedule returns to the share of the data that is trained"
+    site.save_model()
+    saved = load_file(Path(site.args.output_dir).parent / "model.safetensors")
+    torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
+
+
+@pytest.mark.filterwarnings("ignore:training ended early")
+@pytest.mark.parametrize(
+    ("settings", "length"),
+    [({}, {"num_train_epochs": 1}), ({}, {"max_steps": 10}), ({"recipe_learners": 1}, {"max_steps": 10})],
+    ids=["epochs", "steps", "recipe steps"],
+)
+def test_only_an_explicit_extension_continues_after_an_early_stop(run, settings, length):
+    first = run(**settings)
+    stopped = learner(first, 0, table(40), **length)
+    stopped.add_callback(EndsAtStep2(crashes=False))
+    first.train(stopped)
+    assert find_shortfall(first.directory.load_status()).share == pytest.approx(0.8)
+    assert run(**settings).syncer.has_ended
+
+    again = run(may_extend=True, **settings)
+    again.train(trainer := learner(again, 0, table(40), **length))
+    # A run by steps continues at the step of its final merges.
+    is_by_steps = "max_steps" in length and not settings
+    assert len(batches(trainer)) == 10 - (again.lines("begin")[-1]["outer_step"] if is_by_steps else 2) > 0
+    assert max((reads(stopped) + reads(trainer)).values()) == 1
+    assert find_shortfall(again.directory.load_status()) is None
+
+
+def test_steps_that_make_up_for_a_shortfall_do_not_enlarge_the_plan(run):
+    settings = {"expected_learners": 2, "start_timeout_seconds": 0.01}
+    first = run(**settings)
+    first.train(learner(first, 0, table(80), max_steps=8))
+    before = first.directory.load_status()
+    assert num_make_up_steps(before, find_shortfall(before, interrupted=[1])) == 4
+    second = run(may_extend=True, **settings)
+    second.train(learner(second, 0, table(80), max_steps=12))
+    after = second.directory.load_status()
+    assert (after.total_steps, after.tokens_planned) == (12, before.tokens_planned)
+
+
+def test_results_belong_to_the_same_run_until_it_is_extended(run):
+    keys = []
+    for epochs in (2, 2, 3):
+        part = run(may_extend=True)
+        part.train(trainer := learner(part, 0, table(8), num_train_epochs=epochs))
+        trainer.save_model()
+        record = json.loads((Path(trainer.args.output_dir).parent / RECORD).read_text())
+        keys.append(record["model.safetensors"]["run_key"])
+    assert "" != keys[0] == keys[1] != keys[2]
+
+
+def test_finished_run_stays_finished_if_length_is_unchanged(run):
+    first = run()
+    first.train(learner(first, 0, table(8)))
+    unused = run(may_extend=True)
+    unused.syncer.stop()
+    unused.syncer.run()
+    assert unused.directory.load_status().state == "finished"
+    again = run(may_extend=True)
+    again.train(trainer := learner(again, 0, table(8)))
+    assert not reads(trainer)
+    assert "To train more than its 2 epochs" in again.lines("warning")[-1]["text"]
+    torch.testing.assert_close(trainer.model.state_dict(), first.syncer.model()[0], atol=0, rtol=0)
+
+
+def test_epoch_follows_the_progress_that_is_announced_after_a_pause(run, monkeypatch):
+    monkeypatch.setattr(Measure, "position", lambda *_, **__: Schedule(progress=0.5, num_datasets=1.0))
+    run = run()
+    run.train(trainer := learner(run, 0, table(40), num_train_epochs=1, logging_steps=1))
+    first = trainer.state.log_history[0]
+    assert (first["epoch"], first["learning_rate"]) == pytest.approx((0.5, 5e-4))
+
+
+class AwaitSchedule(TrainerCallback):
+    """Waits for the syncer's answer to the first step, which these steps are short enough to outrun."""
+
+    def on_step_begin(self, args, state, control, **kwargs):
+        if state.global_step == 1:
+            progress = adapter(trainer_above()).member.learner._exchange.state
+            wait_until(lambda: progress._next_schedule or progress._hello.schedule[1], "the schedule")
+
+
+@pytest.mark.parametrize("max_steps", [10, 1000])
+def test_schedule_is_fitted_to_total_tokens(run, max_steps):
+    run = run(total_tokens=4 * 20, lr_scale=0.5)
+    trainer = learner(run, 0, table(200), max_steps=max_steps, logging_steps=1)
+    trainer.add_callback(AwaitSchedule())
+    run.train(trainer)
+    rates = [entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry]
+    assert rates[2:] == pytest.approx([5e-4 * (1 - step / 20) for step in range(2, 20)], abs=5e-4 / max_steps)
+    status = run.syncer.status()
+    assert (status["progress"], status["outer_step"]) == (1, status["total_steps"])
+
+
+def test_status_shows_the_damped_rate_and_the_script_logs_its_own(run, monkeypatch):
+    monkeypatch.setattr(Damper, "rate_factor", 0.5)
+    run = run(total_steps=4)
+    trainer = learner(run, 0, table(200), max_steps=4, logging_steps=1, lr_scheduler_type="constant")
+    run.train(trainer)
+    assert [entry["learning_rate"] for entry in trainer.state.log_history if "learning_rate" in entry] == [1e-3] * 4
+    assert run.syncer.status()["learners"][0]["learning_rate"] == 5e-4
+    last = trainer.state.log_history[3]
+    assert (last["diloco/learning_rate"], last["diloco/damping_factor"]) == (5e-4, 0.5)
+
+
+def test_learner_takes_no_step_in_a_run_that_has_all_its_tokens(run, monkeypatch):
+    monkeypatch.setattr(Tokens, "reached", lambda length, _: length.amount)
+    run = run(total_tokens=4 * 20)
+    run.train(trainer := learner(run, 0, table(200), max_steps=20))
+    assert not reads(trainer)
+    torch.testing.assert_close(trainer.model.state_dict(), run.syncer.model()[0], atol=0, rtol=0)

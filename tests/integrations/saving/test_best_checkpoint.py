@@ -1,0 +1,392 @@
+"""A script's evaluations and its best checkpoint reach the user, whatever restarts."""
+
+import copy
+import json
+import re
+import shlex
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.children import DEADLINE_SECONDS, wait_until
+from trainers import adapter, make_data, make_trainer
+from transformers import EarlyStoppingCallback, TrainerCallback
+from typer.testing import CliRunner
+
+from hf_diloco.cli.app import make_app
+from hf_diloco.integrations.trainer.saving.best_checkpoint import BestCheckpoint
+from hf_diloco.integrations.trainer.stage import EvaluationStage
+from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
+from hf_diloco.learner.leader import Leader
+from hf_diloco.protocol.messages import BestModel
+from hf_diloco.storage.catalog.scores import Scores
+from hf_diloco.storage.run_directory import RunDirectory
+from hf_diloco.storage.saved_run import latest_run, read_history
+from hf_diloco.storage.tape import read_events
+from hf_diloco.syncer.history.continuation import branched, extended, rolled_back
+from hf_diloco.syncer.history.restore import restore_if_empty
+from hf_diloco.syncer.monitoring.formatting import evaluation_line
+from hf_diloco.syncer.monitoring.result import selection_lines
+from hf_diloco.syncer.status.offers import script_results
+from hf_diloco.tools.report.charts import overview
+from hf_diloco.tools.report.timeline import Timeline
+
+pytestmark = pytest.mark.fast
+
+SELECTS = {
+    "max_steps": 12, "eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2,
+    "save_total_limit": 1, "load_best_model_at_end": True, "metric_for_best_model": "accuracy",
+}  # fmt: skip
+
+
+def selecting(run, accuracies, *callbacks, learner_id=0, **arguments):
+    """Return a Trainer whose evaluations have the given accuracies, and then 0.1."""
+    trainer, values = run.trainer(learner_id, *callbacks, **{**SELECTS, **arguments}), iter(accuracies)
+    trainer.compute_metrics = lambda _: {"accuracy": next(values, 0.1)}
+    return trainer
+
+
+def crash_both(run, accuracies):
+    """End a learner after its step 6 and then the syncer, and return the path of the best checkpoint."""
+
+    class Crash(TrainerCallback):
+        def on_step_begin(self, args, state, control, **kwargs):
+            if state.global_step == 6:
+                wait_until(lambda: len(run.lines("script_evaluation")) == 3, "the reports")
+                raise MemoryError
+
+    trainer = selecting(run, accuracies, Crash())
+    run.thread.start()
+    with pytest.raises(MemoryError):
+        trainer.train()
+    adapter(trainer).close()
+    run.end()
+    return Path(trainer.state.best_model_checkpoint)
+
+
+def summary(run):
+    status = run.directory.load_status()
+    result = RunResult(finished=True, failed_learners={}, model_dir=run.directory.model, resumable=False)
+    lines = [*progress_lines(result, status, 0), *caveats(result, status, [])]
+    return "\n".join(
+        [*lines, *cleanup_advice(result, status, run.directory), *selection_lines(status, result.model_dir)]
+    )
+
+
+def exported_by(text):
+    """Run the export commands in a text, and return their output directories."""
+    commands = [shlex.split(line) for line in re.findall(r"hf-diloco (export .*)", text)]
+    for command in commands:
+        assert CliRunner().invoke(make_app(), command, catch_exceptions=False).exit_code == 0
+    return [Path(command[2]) for command in commands]
+
+
+def weights_in(directory):
+    return {name: value.clone() for name, value in load_file(f"{directory}/model.safetensors").items()}
+
+
+def assert_equal(found, expected):
+    torch.testing.assert_close(dict(found), expected, rtol=0, atol=0)
+
+
+class AtStep(TrainerCallback):
+    """Calls a function after the evaluation and the checkpoint of a step."""
+
+    def __init__(self, step, function):
+        self._step, self._function = step, function
+
+    def on_save(self, args, state, control, **kwargs):
+        if state.global_step == self._step:
+            self._function()
+
+
+def best_of(run):
+    return run.directory.load_status().script_results.best
+
+
+@pytest.mark.parametrize("restart", ["plain", "resumed", "from an earlier release"])
+def test_restart_ends_with_the_earlier_best_model(run, restart):
+    best = crash_both(run(), [0.5, 0.9])
+    weights = weights_in(best)
+    if restart == "from an earlier release":
+        state = json.loads((best / "trainer_state.json").read_text())
+        del state["stateful_callbacks"]["hf-diloco data"]["best_score"]
+        (best / "trainer_state.json").write_text(json.dumps(state))
+    second = run()
+    trainer = selecting(second, [0.6])  # unless it resumes, it saves a checkpoint of step 4 again
+    second.train(trainer, resume_from_checkpoint=str(best) if restart == "resumed" else None)
+    (reported,) = best_of(second)
+    assert reported.value == trainer.state.best_metric == 0.9
+    assert trainer.state.best_global_step == 4
+    for found in (trainer.model.state_dict(), load_file(f"{reported.checkpoint}/model.safetensors")):
+        assert all(torch.equal(found[name], value) for name, value in weights.items())
+
+
+def test_better_model_after_a_restart_replaces_the_earlier_one(run):
+    own = crash_both(run(), [0.9]).parent
+    second = run()
+    second.train(selecting(second, [0.5, 0.95]))
+    (reported,) = best_of(second)
+    assert reported.value == 0.95
+    assert not list(own.glob("_best/*"))
+
+
+def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(Leader, "has_peers", True)  # Trainer then evaluates the global model.
+    settings = {"mirror": str(tmp_path / "mirror"), "keep_checkpoints": 1, "rollback_window_seconds": 0}
+    trained = run("lost")
+    trained.train(trained.trainer(0, max_steps=3))
+    # The best evaluation follows the first step of an extension, so no merge can overtake its checkpoint.
+    first = run("lost", may_extend=True, **settings)
+
+    class AfterFirstUpload(TrainerCallback):
+        def on_train_begin(self, args, state, control, **kwargs):
+            wait_until(lambda: first.directory.load_status().mirror_step, "the checkpoints of the start")
+
+    trainer = selecting(first, [0.9], AfterFirstUpload(), eval_steps=1, save_steps=1, max_steps=8)
+    first.train(trainer)
+    weights = weights_in(trainer.state.best_model_checkpoint)
+    shutil.rmtree(first.path)
+    assert restore_if_empty(RunDirectory(tmp_path / "new host" / "run"), settings["mirror"])
+    second = run("new host", may_extend=True, **settings)
+    second.train(selecting(second, [0.6]))
+    assert [one.value for one in best_of(second)] == [0.9]
+    assert "rm -r" not in summary(second)
+    assert "cannot load the best model of the run" in caplog.text
+    for text in (lambda: caplog.text, lambda: summary(second)):
+        assert "The syncer has kept the evaluated weights" in text()
+        (exported,) = exported_by(text())
+        assert_equal(weights_in(exported), weights)
+    assert re.search("best evaluation: .*accuracy 0.9000", (exported / "README.md").read_text())
+
+
+@pytest.mark.parametrize("appears_late", [False, True])
+def test_learner_loads_the_best_model_of_a_failed_one_on_shared_storage(run, tmp_path, appears_late, caplog):
+    best = crash_both(run(), [0.9])
+    weights = weights_in(best)
+    change = AtStep(2, lambda: shutil.rmtree(best.parent))
+    if appears_late:
+        hidden = best.rename(tmp_path / "hidden")
+        change = AtStep(2, lambda: hidden.rename(best))
+    second = run(link_timeout_seconds=1.0)
+    trainer = selecting(second, [0.6], change, learner_id=1)
+    second.train(trainer)
+    trainer.save_model()
+    assert_equal(weights_in(second.path / "out"), weights)
+    assert not (second.path / "out" / "_best").exists()
+    assert "cannot load" not in caplog.text
+
+
+@pytest.mark.parametrize(("output_dir", "warns"), [("out", False), ("other", True)])
+def test_learner_names_a_better_model_that_another_one_saves_elsewhere(tmp_path, caplog, output_dir, warns):
+    checkpoint = tmp_path / output_dir / "learner-1" / "checkpoint-2"
+    checkpoint.mkdir(parents=True)
+    best = BestModel(cost=-0.9, checkpoint=str(checkpoint), description="accuracy 0.9")
+    trainer = Mock(args=Mock(output_dir=str(tmp_path / "out" / "learner-0")))
+    member = Mock(learner=Mock(Leader, reports=Mock(best_model=best)))
+    BestCheckpoint(trainer).warn_of_better_model(member)
+    assert ("cannot load the best model of the run: accuracy 0.9" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_extension_keeps_the_exact_final_model_unless_a_callback_has_edited_it(run, is_edited):
+    class Prunes(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            if is_edited and control.should_training_stop:
+                model.lm_head.weight.data[0].zero_()
+
+    first = run()
+    first.train(selecting(first, [0.9], Prunes(), max_steps=2))
+    second = run(may_extend=True)
+    second.train(selecting(second, [], max_steps=4))
+    (best,) = best_of(second)
+    assert (best.value, best.weights.incarnation) == (0.9, 1)
+    assert ("within about 1 step" if is_edited else "kept the evaluated weights") in summary(second)
+
+
+@pytest.mark.parametrize("deleted", ["_gone-back", "_best"])
+def test_script_ends_with_a_model_after_a_cleanup(run, deleted, caplog):
+    best = crash_both(run(), [0.9])
+    weights = weights_in(best)
+    second = run()
+    trainer = selecting(second, [], AtStep(2, lambda: shutil.rmtree(best.parent / deleted, ignore_errors=True)))
+    second.train(trainer)
+    is_lost = deleted == "_best"
+    assert_equal(trainer.model.state_dict(), weights_in(second.directory.model) if is_lost else weights)
+    assert len(exported_by(caplog.text)) == is_lost
+
+
+def test_other_metric_begins_a_new_selection_and_keeps_the_earlier_model(run, caplog):
+    own = crash_both(run(), [0.9]).parent
+    second = run()
+    trainer = selecting(second, [], metric_for_best_model="loss")
+    second.train(trainer)
+    assert trainer.state.best_metric > 1
+    (kept,) = own.glob("_gone-back/checkpoint-2.*")
+    assert str(kept) in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:training ended early")
+def test_summary_leads_to_the_best_model_after_early_stopping(run):
+    run = run()
+    trainer = selecting(run, [0.5, 0.9], EarlyStoppingCallback(2))
+    run.train(trainer)
+    text = summary(run)
+    assert len(exported_by(text)) == 1
+    assert "accuracy 0.9000 (the global model at step 4)" in text
+    assert "holds the last model" in text
+    assert "Last evaluation by the script, before the last merges" in text
+    assert "local parameters" not in text
+    assert "--extend" not in text
+
+
+@pytest.mark.filterwarnings("ignore:training ended early")
+def test_time_limit_after_a_worse_evaluation_is_extended_with_the_same_best_model(run):
+    first = run()
+    trainer = selecting(first, [0.9], AtStep(4, lambda: setattr(trainer.control, "should_training_stop", True)))
+    first.train(trainer)
+    assert "--extend" in summary(first)
+    second = run(may_extend=True)
+    extension = selecting(second, [0.6])
+    second.train(extension)
+    assert "--extend" not in summary(second)
+    assert [one.value for one in best_of(second)] == [0.9]
+    assert_equal(extension.model.state_dict(), dict(trainer.model.state_dict()))
+
+
+@pytest.mark.parametrize("logging_steps", [4, 100])
+def test_summary_has_the_loss_of_the_last_steps_and_the_card_names_the_optimizer(run, logging_steps):
+    run, losses = run(), []
+    trainer = run.trainer(0, max_steps=-1, num_train_epochs=1.5, logging_steps=logging_steps)
+    trainer.model.register_forward_hook(lambda module, inputs, output: losses.append(output.loss.item()))
+    run.train(trainer)
+    last = losses[4:] if logging_steps == 4 else losses[1:]
+    assert run.directory.load_status().training_loss == pytest.approx(sum(last) / len(last))
+    assert "inner optimizer: AdamW with" in (run.directory.model / "README.md").read_text()
+
+
+def test_last_evaluation_reaches_every_output_and_follows_the_history(run):
+    run = run(expected_learners=2)
+    trainers = [run.trainer(who, max_steps=12, eval_strategy="steps", eval_steps=1) for who in (0, 1)]
+    run.train(*trainers)
+    directory, loss = run.directory, trainers[0].evaluate()["eval_loss"]
+    for text in (summary(run), evaluation_line(directory.load_status()), (directory.model / "README.md").read_text()):
+        assert f"loss {loss:.4f} (the final global model)" in text
+    curves = {trace.name: trace.y for trace in overview(Timeline().read(read_events(directory.tape))).data}
+    assert curves["held-out, global model"][-1] == pytest.approx(loss)
+    assert len(curves["held-out, a learner's model"]) > 1
+
+    final = latest_run(directory)
+    assert script_results(final.catalog(final.history(directory.tape))) == directory.load_status().script_results
+    assert script_results(extended(directory, final, final.run_spec).catalog()).latest.model != "final"
+    assert branched(directory, final, "other", 0).facts.scores == Scores()
+
+
+def test_evaluation_after_the_training_reaches_the_summary_and_the_card(run):
+    run = run()
+    trainer = run.trainer(0, do_eval=True)
+    run.thread.start()
+    trainer.train()
+    trainer.evaluate(trainer.train_dataset)
+    loss = trainer.evaluate()["eval_loss"]
+    run.thread.join(DEADLINE_SECONDS)
+    for text in (summary(run), (run.directory.model / "README.md").read_text()):
+        assert f"loss {loss:.4f} (the final global model)" in text
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_loss_of_other_weights_is_not_taken_for_that_of_the_final_model(run, is_replaced):
+    run = run()
+    trainer = run.trainer(0, do_eval=True)
+    run.thread.start()
+    trainer.train()
+    if is_replaced:
+        trainer.model = trainer.model_wrapped = copy.deepcopy(trainer.model)
+    trainer.model.load_state_dict({name: value / 2 for name, value in trainer.model.state_dict().items()})
+    trainer.evaluate()
+    run.thread.join(DEADLINE_SECONDS)
+    assert not run.thread.is_alive()
+    assert run.directory.load_status().script_results.latest is None
+
+
+def test_syncer_ends_although_a_script_never_takes_its_last_evaluation(run, monkeypatch):
+    monkeypatch.setattr("hf_diloco.syncer.learners.score_reports._UNCERTAIN_SECONDS", 0.0)
+    run = run()
+    trainer = run.trainer(0, do_eval=True)
+    run.thread.start()
+    trainer.train()
+    run.thread.join(DEADLINE_SECONDS)
+    assert not run.thread.is_alive()
+    assert "eval_loss" in trainer.evaluate()
+
+
+def test_last_model_can_be_the_best_until_a_rollback_undoes_it(run):
+    run = run()
+    run.train(selecting(run, [0.1, 0.2, 0.3, 0.4, 0.5, 0.6]))
+    assert "accuracy 0.6000 (the final global model)" in summary(run).splitlines()[-1]
+    final = latest_run(run.directory)
+    earlier = replace(final, facts=replace(final.facts, outer_step=5, bytes_sent=0))
+    facts = rolled_back(run.directory, final, earlier, skips_data=False).facts
+    assert facts.bytes_sent == final.facts.bytes_sent > 0, "traffic cannot be undone"
+    scores = final.history(run.directory.tape).scores.rolled_back(5, Scores())
+    assert {one.value for one in (*scores.recent, *scores.entries)} == {0.1, 0.2}
+
+
+def test_summary_repeats_that_an_edited_rate_was_overridden(run):
+    crash_both(run(), [])
+    second = run()
+    with pytest.warns(UserWarning, match="peak learning rate"):
+        second.train(selecting(second, [], learning_rate=0.5))
+    assert "peak learning rate of learner 0 is 0.5" in summary(second)
+    assert "Learner restarts: 1" in summary(second)
+
+
+def test_run_of_another_length_continues_the_selection(run):
+    weights = weights_in(crash_both(run(), [0.9]))
+    second = run(total_steps=14)
+    trainer = selecting(second, [0.6], max_steps=14)
+    second.train(trainer)
+    assert [one.value for one in best_of(second)] == [0.9]
+    assert_equal(trainer.model.state_dict(), weights)
+
+
+def test_streamed_evaluation_set_is_identified_by_its_examples(tmp_path):
+    def stage(data, length):
+        trainer.eval_dataset = data
+        return EvaluationStage.of(trainer, f"run/0/{length}").name
+
+    trainer, stream = make_trainer(tmp_path, **SELECTS), make_data().to_iterable_dataset()
+    assert stage(stream, 10) == stage(stream, 20) != stage(stream.skip(20), 20)
+    assert stage(object(), 10) != stage(object(), 20), "unknown data may change with an extension"
+
+
+def test_stage_with_another_evaluation_set_selects_a_new_model(run):
+    own = crash_both(run(), [0.9]).parent
+    second = run()
+    trainer = selecting(second, [0.6])
+    trainer.eval_dataset = [trainer.eval_dataset[0]] * len(trainer.eval_dataset)
+    second.train(trainer)
+    assert trainer.state.best_metric == 0.6
+    assert list(own.glob("_gone-back/checkpoint-2.*/model.safetensors"))
+    text = summary(second)
+    assert re.findall(r"(Best model.*?): .*accuracy (0..)", text) == [
+        ("Best model", "0.6"),
+        ("Best model of another stage or evaluation set", "0.9"),
+    ]
+    assert len(exported_by(text)) == 2
+
+
+def test_status_names_the_saved_checkpoint_if_the_best_evaluation_has_none(run):
+    run = run()
+    trainer = selecting(run, [0.5, 0.6, 0.9], save_steps=4, max_steps=8)
+    run.train(trainer)
+    results = run.directory.load_status().script_results
+    assert [(one.value, one.checkpoint) for one in results.best] == [(0.6, trainer.state.best_model_checkpoint)]
+    assert [one.value for one in results.best_unsaved] == [0.9]
+    assert re.search("Best model: .*accuracy 0.9", summary(run))
+    from_tape = latest_run(run.directory).catalog(read_history(run.directory.tape))
+    assert script_results(from_tape) == results
