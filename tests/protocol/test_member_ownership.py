@@ -2,6 +2,7 @@
 
 import ast
 import dataclasses
+import re
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,14 @@ def test_nothing_outside_the_protocol_changes_a_member():
             found[path.relative_to(SOURCE).as_posix()] = list(changes(source))
     assert "syncer/run.py" in found
     assert {name: lines for name, lines in found.items() if lines} == {}
+
+
+def test_only_the_coordinator_and_the_shared_progress_give_inputs_to_the_state_machine():
+    """Everything else in the syncer gets a ``RoundsView``."""
+    uses = re.compile(r"import .*\bRounds\b|\.rounds\.(?!await_at_most)")
+    modules = (SOURCE / "syncer").rglob("*.py")
+    found = {path.name for path in modules if uses.search(path.read_text(encoding="utf-8"))}
+    assert found == {"run.py", "progress.py", "measure.py"}
 
 
 def test_one_module_sets_the_standing():

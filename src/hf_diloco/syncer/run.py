@@ -27,6 +27,7 @@ from hf_diloco.protocol.syncer.membership.roster import Recovered, RetireLearner
 from hf_diloco.protocol.syncer.membership.supplier import ReplaceSupplier
 from hf_diloco.protocol.syncer.merging.open_rounds import AcceptUpdate, DiscardRound, MergeRound, RejectUpdate
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.protocol.syncer.warning import Warn
 from hf_diloco.storage import events
 from hf_diloco.storage.fragment_files import write_initial
@@ -152,18 +153,17 @@ class RunCoordinator:
             rate_factor=resumption.history.rate_factor,
         )
         if saved is not None and resumption.history.final:
-            self.rounds.outer_step = max(self.rounds.outer_step, saved.facts.global_step)
+            self.rounds.restore_final_step(saved.facts.global_step)
+        self.view = RoundsView(self.rounds)
         self._had_stopped_early = saved is not None and resumption.history.final and saved.facts.has_stopped_early
-        self.score_reports = ScoreReports(self.catalog, self.rounds, tape, links, run_directory.path)
-        self.evaluations = EvaluationSchedule(
-            self.rounds, links, tape, self.ledger, self.score_reports, self.outer_step
-        )
-        self.amendments = Amendments(self.initial_model.auxiliary, self.rounds.members, self.ledger, links)
+        self.score_reports = ScoreReports(self.catalog, self.view, tape, links, run_directory.path)
+        self.evaluations = EvaluationSchedule(self.view, links, tape, self.ledger, self.score_reports, self.outer_step)
+        self.amendments = Amendments(self.initial_model.auxiliary, self.view.members, self.ledger, links)
         self.shared_progress = SharedProgress(
             run_spec, self.rounds, self.ledger, self.data, links, tape, saved.facts.missed_stop if saved else ()
         )
         self.shared_progress.rate_limit.reset(resumption.history.rate_limit)
-        self.wait_report = WaitReport(self.rounds, links, tape, self.evictions)
+        self.wait_report = WaitReport(self.view, links, tape, self.evictions)
         self._preemptions: dict[int, str] = {}  # the reasons that learners have announced on their current connection
 
     def _resume(self, saved: SavedRun, resumption: Resumption, directory: RunDirectory) -> Recovered:
@@ -188,7 +188,7 @@ class RunCoordinator:
     @property
     def outer_step(self) -> int:
         """The current global step, capped at the run's last step."""
-        return min(self.rounds.outer_step, self.run_spec.last_step)
+        return min(self.view.outer_step, self.run_spec.last_step)
 
     @property
     def has_stopped_early(self) -> bool:
@@ -206,13 +206,13 @@ class RunCoordinator:
         Another learner cannot send the model instead: the run's step and data position belong to the first one's.
         """
         first, step = self._supplier_id, self.run_spec.hello.resumed_at
-        if step and first in self.rounds.members:
+        if step and first in self.view.members:
             self._tape.warn(
                 f"Learner {first} disconnected before it had sent its model of step {step}. The run begins again with "
                 "the model of the next learner that connects. If that is another one, you may want to start a new run."
             )
         reason = f"the run begins again, because learner {first} left without sending the model"
-        waiting = [learner_id for learner_id in self.rounds.members if self._is_connected(learner_id)]
+        waiting = [learner_id for learner_id in self.view.members if self._is_connected(learner_id)]
         for learner_id in waiting:
             self._links.drop(learner_id, reason)
         for learner_id in waiting:
@@ -233,16 +233,16 @@ class RunCoordinator:
             return
         account = self.ledger.account(learner_id)
         num_records = self.data.num_records(learner_id)
-        decision = decide_on_checkpoint(hello, account, self.rounds, self.ancestry, self.state.merged, num_records)
+        decision = decide_on_checkpoint(hello, account, self.view, self.ancestry, self.state.merged, num_records)
         hello = replace(hello, saved_work=decision.saved, data=admission.data or hello.data)
         self.run_spec.complete_from(hello)
         if decision.saved and decision.accounted:
             hello = replace(hello, incarnation=decision.saved.incarnation)
             logger.info("[syncer] Learner %d brings unmerged steps from its checkpoint.", learner_id)
-        if account.has_ended and account.steps and self.rounds.phase is RunPhase.TRAINING:
+        if account.has_ended and account.steps and self.view.phase is RunPhase.TRAINING:
             account.has_missed_steps |= self.outer_step > account.global_step + self.run_spec.config.sync_every
         tokens_lost = account.begin(hello)
-        if self.rounds.phase is RunPhase.FINISHED:  # it only fetches the final parameters
+        if self.view.phase is RunPhase.FINISHED:  # it only fetches the final parameters
             self.ledger.end()
         lost = f" Its previous process lost at least {tokens_lost:,} unmerged tokens." if tokens_lost else ""
         logger.info("[syncer · step %d] Learner %d connected from %s.%s", self.outer_step, learner_id, hello.host, lost)
@@ -252,24 +252,24 @@ class RunCoordinator:
                 incarnation=hello.incarnation,
                 host=hello.host,
                 tokens_lost=tokens_lost,
-                predecessor=self.rounds.members.predecessor_of(learner_id),
+                predecessor=self.view.members.predecessor_of(learner_id),
                 held=hello.arrivals,
                 roundings=hello.roundings if any(hello.roundings) else (),
                 saved_tokens={decision.saved.incarnation: decision.saved.trained.tokens} if decision.saved else {},
             )
         )
         is_own = self.ancestry.knows(hello.run_key)
-        plan = self.data.join(learner_id, hello, has_started=self.rounds.started, is_own=is_own)
+        plan = self.data.join(learner_id, hello, has_started=self.view.started, is_own=is_own)
         to_welcome = [learner_id]
         self._preemptions.pop(learner_id, None)
         self.evaluations.forget(learner_id)
-        if self.rounds.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
+        if self.view.phase is RunPhase.TRAINING and self.run_spec.extend(learner_id, hello):
             logger.info("[syncer · step %d] Extended the run to %d steps.", self.outer_step, hello.total_steps)
-            to_welcome += [one.learner_id for one in self.rounds.members.connected() if one.learner_id != learner_id]
+            to_welcome += [one.learner_id for one in self.view.members.connected() if one.learner_id != learner_id]
         self._updates.detector.join(learner_id, hello.precision)
         self._auxiliary.join(learner_id, hello)
         self.score_reports.join(learner_id, hello)
-        welcome = self.run_spec.welcome(self.rounds.incarnation, self.outer_step, plan)
+        welcome = self.run_spec.welcome(self.view.incarnation, self.outer_step, plan)
         run_key = self.ancestry.run_key(self.run_spec.length.amount, self.run_spec.num_reopenings)
         welcome = replace(welcome, shares_auxiliary=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         welcome = replace(welcome, has_peers=self._has_peers(learner_id))
@@ -288,7 +288,7 @@ class RunCoordinator:
         """Return whether another learner is connected, or whether several have ever shared a merge."""
         workload = self.ledger.workload
         has_shared_merge = workload is not None and workload.max_participants > 1
-        return has_shared_merge or any(one.learner_id != learner_id for one in self.rounds.members.connected())
+        return has_shared_merge or any(one.learner_id != learner_id for one in self.view.members.connected())
 
     def disconnect(self, learner_id: int, reason: str) -> None:
         """Record that a learner's connection has ended, unless the learner has already said goodbye."""
@@ -301,8 +301,8 @@ class RunCoordinator:
 
     def _remove(self, learner_id: int, goodbye: ms.Goodbye) -> None:
         account = self.ledger.account(learner_id)
-        if self.rounds.phase in MERGING:
-            account.record_end(self.rounds.members[learner_id].standing, goodbye)
+        if self.view.phase in MERGING:
+            account.record_end(self.view.members[learner_id].standing, goodbye)
         if goodbye.for_good:
             self._updates.detector.forget(learner_id)
         how = "left" if goodbye.for_good else "disconnected"
@@ -323,8 +323,8 @@ class RunCoordinator:
         self._shards.close_session(learner_id)
         self._count_work()
         self._handle(learner_id, goodbye)
-        waits_for = self.rounds.waits_for(time.monotonic())
-        if waits_for and self.rounds.started:
+        waits_for = self.view.waits_for(time.monotonic())
+        if waits_for and self.view.started:
             logger.warning(
                 "[syncer · step %d] Waiting for %d learners (min_quorum); %d are ready.",
                 self.outer_step,
@@ -361,8 +361,7 @@ class RunCoordinator:
                 self.shared_progress.acknowledge(learner_id, message)
             case ms.MayEnd():
                 self._handle(learner_id, message)
-                share = self.rounds.workload.share()
-                for answer in self.rounds.possible_end.answer(learner_id, message, self.rounds.current, share):
+                for answer in self.rounds.answer_possible_end(learner_id, message):
                     self._links.send(list(answer.learner_ids), answer.message)
             case ms.DataReport():
                 self._perform(self.rounds.review(learner_id, time.monotonic()))
@@ -388,8 +387,8 @@ class RunCoordinator:
             case ms.WasReset(at_step=at_step):
                 self._tape.record(events.Reset(learner_id=learner_id, at_step=at_step))
             case ms.NeedFull(fragment_index=index):
-                is_misfit = message.held is None and 0 <= index < len(self.rounds.current)
-                if is_misfit and self.rounds.members[learner_id].fragments[index].version:
+                is_misfit = message.held is None and 0 <= index < len(self.view.current)
+                if is_misfit and self.view.members[learner_id].fragments[index].version:
                     self._tape.record(events.Refusal(learner_id=learner_id, fragment_index=index, reason="misfit"))
                 self._handle(learner_id, message)
             case ms.NeedAuxiliary() | ms.AuxiliaryChanged() | ms.AuxiliaryUpdate():
@@ -420,7 +419,7 @@ class RunCoordinator:
             return  # it answers the request of a run that was abandoned, or a faster learner has taken over
         if isinstance(message, ms.OfferBase):
             if self._base_fetch is None and not self.initial_model.complete:
-                self._base_fetch = BaseFetch(message, self.rounds.members[learner_id].upload_meter.seconds_per_byte)
+                self._base_fetch = BaseFetch(message, self.view.members[learner_id].upload_meter.seconds_per_byte)
         elif self.initial_model.take(message, payload, self.state):
             self._tape.record(events.Values(learner_id=learner_id, digests=self.state.digests))
             self._auxiliary.answer_all(supplier=learner_id)
@@ -437,7 +436,7 @@ class RunCoordinator:
             self._tape.warn(warning, [self._supplier_id])
             self._links.send([self._supplier_id], ms.Notice(text=warning))
         found = {name: tensor.num_values for name, tensor in self.initial_model.base.items()}
-        self._send(self.rounds.supplier.request_rest(found, time.monotonic()))
+        self._send(self.rounds.request_initial_values(found, time.monotonic()))
 
     def _on_update(self, arrived: sm.UpdateArrived) -> None:
         try:
@@ -470,16 +469,16 @@ class RunCoordinator:
                 reason=progress.discard_reason.value,
             )
             self._tape.record(event)
-        account.report(progress, self.rounds.members[learner_id].throughput.tokens_per_second)
+        account.report(progress, self.view.members[learner_id].throughput.tokens_per_second)
 
     def _on_applied(self, learner_id: int, message: ms.Applied) -> None:
-        if not 0 <= message.fragment_index < len(self.rounds.current):
+        if not 0 <= message.fragment_index < len(self.view.current):
             return
         self._tape.record(events.Applied.from_message(learner_id, message))
         self._handle(learner_id, message)
 
     def _is_connected(self, learner_id: int) -> bool:
-        member = self.rounds.members.get(learner_id)
+        member = self.view.members.get(learner_id)
         return member is not None and member.connection in LINKED
 
     def _count_work(self, learner_id: int | None = None) -> None:
@@ -497,9 +496,9 @@ class RunCoordinator:
         now = time.monotonic()
         self._count_work()
         actions = self.rounds.tick(now)
-        for learner_id in self.rounds.hangs.hung:
+        for learner_id in self.view.hung:
             self.data.revoke(learner_id)
-        self.evaluations.withdraw_if_stuck(self.rounds.hangs.hung, now)
+        self.evaluations.withdraw_if_stuck(self.view.hung, now)
         self._perform(actions)
 
     def poll(self) -> None:
@@ -547,7 +546,7 @@ class RunCoordinator:
             self.checkpointer.record_merge(merge)
             if merge.participants:
                 self.health.record_merge(
-                    merge, self.rounds.members, time.monotonic(), self.rounds.traffic.is_awaited, self.data.mixture_of
+                    merge, self.view.members, time.monotonic(), self.view.is_awaited, self.data.mixture_of
                 )
             measures = MergeMeasures(merge.update_size, merge.merge_seconds, merge.update_seconds)
             self._actions.extend(self.rounds.merged(merge.round, time.monotonic(), measures))
@@ -619,7 +618,7 @@ class RunCoordinator:
         return min(soon, self.rounds.wake_at if self.rounds.wake_at is not None else math.inf)
 
     def _may_checkpoint(self) -> bool:
-        return self.rounds.has_values and self.rounds.phase in MERGING
+        return self.rounds.has_values and self.view.phase in MERGING
 
     def poll_checkpoints(self, now: float) -> None:
         """Check on the background checkpoint and start a new one if due. Raise if the initial checkpoint fails."""
@@ -639,17 +638,17 @@ class RunCoordinator:
 
     def _facts(self) -> Facts:
         newest = max(version.outer_step for version in self.state.versions)  # the global step may be ahead
-        gone = {who for who, member in self.rounds.members.items() if member.connection is Connection.LEFT}
+        gone = {who for who, member in self.view.members.items() if member.connection is Connection.LEFT}
         return Facts(
-            incarnation=self.rounds.incarnation,
+            incarnation=self.view.incarnation,
             outer_step=min(newest, self.run_spec.last_step),
-            started=self.rounds.started,
-            known_learners=sorted(self.rounds.members.keys() - gone),
+            started=self.view.started,
+            known_learners=sorted(self.view.members.keys() - gone),
             accounts=[account.save() for account in self.ledger.accounts.values()],
             num_merges=self.ledger.num_merges,
             num_participants=self.ledger.num_participants,
             tape_bytes=self._tape.size_bytes,
-            final=self.rounds.phase is RunPhase.SAVING,
+            final=self.view.phase is RunPhase.SAVING,
             running_statistics=sorted(self.initial_model.auxiliary.running),
             changed_at=dict(self.initial_model.auxiliary.changed_at),
             outdated_tensors=sorted(self.initial_model.auxiliary.outdated),
@@ -660,7 +659,7 @@ class RunCoordinator:
             coverage=self.data.coverage(),
             num_restarts=self.num_restarts,
             gone_learners=sorted(gone),
-            replaced_learners=tuple(who for who, member in self.rounds.members.items() if member.has_successor),
+            replaced_learners=tuple(who for who, member in self.view.members.items() if member.has_successor),
             ancestry=self.ancestry,
             workload=self.ledger.workload,
             trained_sample=self.overlap.snapshot(),
@@ -668,7 +667,7 @@ class RunCoordinator:
             lost_until=self._lost_until,
             missed_stop=self.shared_progress.missed_stop(),
             rate_limit=self.shared_progress.rate_limit.value,
-            rate_factor=self.rounds.damper.merged_factor,
+            rate_factor=self.view.merged_rate_factor,
             has_stopped_early=self.has_stopped_early,
             recent_losses=self.health.spikes.detector.snapshot(newest),
             loss_datasets=self.health.spikes.detector.datasets,
@@ -683,12 +682,12 @@ class RunCoordinator:
         self._wait(lambda: not self._updates.is_merging)
         if (remote := self.checkpointer.collect()) is None:
             return
-        if self.rounds.phase is RunPhase.SAVING:
+        if self.view.phase is RunPhase.SAVING:
             self.state.reset_to_published()
-            for member in self.rounds.members.connected():
+            for member in self.view.members.connected():
                 self.ledger.account(member.learner_id).record_end(member.standing)
             self.ledger.end()
-            if num_epochs := self.rounds.possible_end.end(self.rounds.workload.share()):
+            if num_epochs := self.rounds.end_after_epoch():
                 self.data.end_after(num_epochs)
             self.shared_progress.end(self.checkpointer.latest_step())
             self.shared_progress.tell_latecomers()
@@ -700,7 +699,7 @@ class RunCoordinator:
         self.score_reports.poll()
         self.checkpointer.write_complete(remote)
         self.score_reports.poll()
-        warn_if_unrepaired(self.rounds, self._directory, self._tape)  # after old checkpoints are deleted
+        warn_if_unrepaired(self.view, self._directory, self._tape)  # after old checkpoints are deleted
         self.saved = True
 
     def _wait(self, is_done: Callable[[], bool]) -> None:

@@ -303,7 +303,7 @@ class Syncer:
             recipe_position=(status.recipe_step or 0, num_recipe_steps) if num_recipe_steps else None,
         )
         facts |= script_facts(self._run.run_spec)
-        members = self._run.rounds.members
+        members = self._run.view.members
         is_outage = bool(members.connected()) and members.suspended_until is None and not self._has_final_model()
         self._run_clock.begin_saving()
         self._run.close()
@@ -325,22 +325,22 @@ class Syncer:
             self._tape.warn(notice)
 
     def _is_over(self) -> bool:
-        return self.phase is Phase.RUNNING and self._run.rounds.done(time.monotonic())
+        return self.phase is Phase.RUNNING and self._run.view.done(time.monotonic())
 
     def _has_final_model(self) -> bool:
-        return self.phase is Phase.RUNNING and self._run.rounds.phase is RunPhase.FINISHED
+        return self.phase is Phase.RUNNING and self._run.view.phase is RunPhase.FINISHED
 
     def _is_ending(self) -> bool:
         """Return whether the last updates are on their way, or have been merged."""
         if self.phase is not Phase.RUNNING:
             return False
-        rounds = self._run.rounds
+        rounds = self._run.view
         return bool(rounds.members.resting) or rounds.phase is not RunPhase.TRAINING
 
     def _has_served_learners(self) -> bool:
         if not self._has_final_model():
             return False
-        return self._is_over() or only_stalled_remain(self._run.rounds.members, time.monotonic())
+        return self._is_over() or only_stalled_remain(self._run.view.members, time.monotonic())
 
     def _refresh_status(self) -> None:
         if (now := time.monotonic()) >= self._status_at:
@@ -380,7 +380,7 @@ class Syncer:
             # A replacement may ask for its id at once, and the status file decides which partition lacks a reader.
             self._status_at = 0.0
         if event is None and not self._pump.shards.reports:
-            if not self._run.rounds.started and (num_learners := self._directory.read_possible_learners()):
+            if not self._run.view.started and (num_learners := self._directory.read_possible_learners()):
                 self._run.rounds.await_at_most(num_learners)
             self._run.tick()
         self._run.poll()
@@ -429,12 +429,12 @@ class Syncer:
             else:
                 self._reject(learner_id, refusal.reason)
             return
-        admission = check_learner(self._run.run_spec, self._run.data, learner_id, hello, self._run.rounds.members)
+        admission = check_learner(self._run.run_spec, self._run.data, learner_id, hello, self._run.view.members)
         if admission.rejection_reason:
             # A learner that was running may read the new settings of the run when it restarts.
             self._reject(learner_id, admission.rejection_reason, is_final=not hello.held)
         else:
-            if self._run.rounds.phase is not RunPhase.FINISHED:
+            if self._run.view.phase is not RunPhase.FINISHED:
                 self._run_clock.start(time.monotonic())
             self._run.join(learner_id, hello, admission)
 

@@ -40,7 +40,7 @@ class Suspension:
         awaited = _awaited_learners(run, now)
         if now < self._deadline:
             is_settled = not awaited and not run.evaluations.final.awaits_model
-            return is_settled and run.rounds.phase in (RunPhase.TRAINING, RunPhase.FINISHED)
+            return is_settled and run.view.phase in (RunPhase.TRAINING, RunPhase.FINISHED)
         if awaited:
             tape.warn(f"The run stops without learners {awaited}, which have not left in {self._seconds:g} s.", awaited)
         return True
@@ -59,7 +59,7 @@ class Suspension:
 
 def _awaited_learners(run: RunCoordinator, now: float) -> list[int]:
     """Return the learners that are connected, or have just lost their connection without a goodbye."""
-    members = run.rounds.members
+    members = run.view.members
     returning = {who for who in members.may_return(now) if not run.ledger.account(who).has_ended}
     connected = {member.learner_id for member in members.connected()}
     return sorted((connected | returning) - {run.evaluations.final.staying})

@@ -11,6 +11,7 @@ from hf_diloco import SyncerConfig
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.monitoring.formatting import brief_lines
@@ -82,7 +83,7 @@ def test_wait_for_a_healthy_learner_is_shown_after_a_minute_or_ten_steps(step_se
     rounds, status = Rounds(SyncerConfig()), Status()
     rounds.members[0] = Member(0, "a", [], step_seconds=step_seconds)
     rounds.waits = [Wait(0, WaitReason.LAST_STEPS)]
-    report = WaitReport(rounds, Mock(), Mock(), Mock(reasons={}))
+    report = WaitReport(RoundsView(rounds), Mock(), Mock(), Mock(reasons={}))
     for now in (0, shown_at - 1, shown_at):
         report.update(now)
         report.describe(status, now)

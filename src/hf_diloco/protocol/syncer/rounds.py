@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from hf_diloco.core.settings import SyncerConfig
@@ -253,6 +253,22 @@ class Rounds:
     def eviction(self, learner_id: int, reason: str) -> ms.Goodbye | None:
         """Return the ``Goodbye`` to handle on behalf of an evicted learner, or ``None`` if it is already gone."""
         return self._roster.eviction(learner_id, reason)
+
+    def restore_final_step(self, outer_step: int) -> None:
+        """Set the clock of a run that had ended to its last step, which may be later than its last merge."""
+        self.outer_step = max(self.outer_step, outer_step)
+
+    def request_initial_values(self, found: Mapping[str, int], now: float) -> Send:
+        """Ask the supplier for the initial values, except for those that were ``found`` in the base model's files."""
+        return self.supplier.request_rest(found, now)
+
+    def answer_possible_end(self, learner_id: int, request: ms.MayEnd) -> list[Send]:
+        """Return the answers to the learners that wait after an epoch. Call this after :meth:`handle`."""
+        return self.possible_end.answer(learner_id, request, self.current, self.workload.share())
+
+    def end_after_epoch(self) -> int | None:
+        """Record that the run ends, and return its number of epochs if the scripts have ended it after one."""
+        return self.possible_end.end(self.workload.share())
 
     def repeat_final_round(self, fragment_index: int) -> None:
         """If a fragment's final round is collecting updates, follow it with another. This works only once."""

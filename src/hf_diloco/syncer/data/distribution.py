@@ -25,7 +25,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.data_records import KEY_LENGTH, MAX_COMPONENTS, DataPlan, DataSpec
 from hf_diloco.protocol.length import DataRead
 from hf_diloco.protocol.syncer.membership.members import Member
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
@@ -173,7 +173,7 @@ class Distribution:
         return plan
 
     def take(
-        self, learner_id: int, message: ms.DataReport, rounds: Rounds, now: float, max_steps: float = math.inf
+        self, learner_id: int, message: ms.DataReport, rounds: RoundsView, now: float, max_steps: float = math.inf
     ) -> ms.DataReport:
         """Record which examples a learner has trained on and assign more on request. Return the updated message."""
         reader = self._ledger.state.readers.get(learner_id)
@@ -245,7 +245,7 @@ class Distribution:
         """Exclude the steps of a rejected update from the run's progress."""
         self._ledger.rejected(learner_id)
 
-    def read(self, rounds: Rounds, now: float) -> DataRead:
+    def read(self, rounds: RoundsView, now: float) -> DataRead:
         """Return who reads which dataset, and how far a run by epochs has got."""
         return self._ledger.read(rounds.members, now)
 

@@ -16,7 +16,7 @@ from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.saved_work import SavedWork, Work
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.member_states import Connection
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.syncer.status.accounting import Account
 
 _USUAL_LOSS_INTERVALS = 2  # any crash can lose the steps of this many merge intervals, which are only counted
@@ -33,7 +33,7 @@ class Decision(NamedTuple):
 def decide_on_checkpoint(
     hello: Hello,
     account: Account,
-    rounds: Rounds,
+    rounds: RoundsView,
     ancestry: Ancestry,
     merged: Sequence[Mapping[int, str]],
     num_data_records: int,
@@ -70,7 +70,9 @@ def decide_on_checkpoint(
     return Decision(saved, accounted if min(accounted) < saved.trained else ())
 
 
-def _obstacle(saved: SavedWork, account: Account, rounds: Rounds, num_data_records: int, num_steps: int) -> str | None:
+def _obstacle(
+    saved: SavedWork, account: Account, rounds: RoundsView, num_data_records: int, num_steps: int
+) -> str | None:
     """Return why the ``num_steps`` unmerged steps of a checkpoint cannot be merged, if there is a reason."""
     member = rounds.members.get(account.learner_id)
     if rounds.phase is not RunPhase.TRAINING:
@@ -93,13 +95,13 @@ def _obstacle(saved: SavedWork, account: Account, rounds: Rounds, num_data_recor
     return None
 
 
-def _last_update_id(learner_id: int, index: int, rounds: Rounds, merged: Sequence[Mapping[int, str]]) -> str:
+def _last_update_id(learner_id: int, index: int, rounds: RoundsView, merged: Sequence[Mapping[int, str]]) -> str:
     """Return the id of the learner's last update that a fragment includes, or will include when its round closes."""
-    waiting = rounds.open_rounds.update_of(learner_id, index)
+    waiting = rounds.waiting_update(learner_id, index)
     return waiting.update_id if waiting else merged[index].get(learner_id, "")
 
 
-def _warning(account: Account, rounds: Rounds, num_steps: int, reason: str) -> str:
+def _warning(account: Account, rounds: RoundsView, num_steps: int, reason: str) -> str:
     if num_steps <= _USUAL_LOSS_INTERVALS * max(rounds.config.sync_every, rounds.effective_sync_every):
         return ""
     return (

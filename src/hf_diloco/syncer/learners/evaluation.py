@@ -9,7 +9,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.members import Member
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.learners.final_evaluation import FinalEvaluation, evaluator_rank
 from hf_diloco.syncer.learners.score_reports import ScoreReports
@@ -20,7 +20,7 @@ class EvaluationSchedule:
     """Schedules periodic evaluations of the global model, each of which runs on a single learner."""
 
     def __init__(
-        self, rounds: Rounds, links: SyncerLinks, tape: Tape, ledger: Ledger, reports: ScoreReports, outer_step: int
+        self, rounds: RoundsView, links: SyncerLinks, tape: Tape, ledger: Ledger, reports: ScoreReports, outer_step: int
     ) -> None:
         self.evaluator: int | None = None  # the learner that was asked to evaluate
         self.has_begun = False  # the evaluator has confirmed the request

@@ -17,7 +17,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
 from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
 from hf_diloco.protocol.syncer.membership.members import IDLE_STEPS, Member
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.syncer.learners.score_reports import ScoreReports
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -36,7 +36,7 @@ class _Stage(Enum):
 class FinalEvaluation:
     """The syncer's side of the evaluation."""
 
-    def __init__(self, rounds: Rounds, links: SyncerLinks, ledger: Ledger, reports: ScoreReports) -> None:
+    def __init__(self, rounds: RoundsView, links: SyncerLinks, ledger: Ledger, reports: ScoreReports) -> None:
         self.is_done = False
         self._reports = reports
         self._rounds = rounds

@@ -14,6 +14,7 @@ from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.progress.clock_drift import ClockDrift
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
 from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.status.accounting import Ledger
@@ -31,6 +32,7 @@ class Measure:
         self._recipe = recipe
         self._run_spec = run_spec
         self._rounds = rounds
+        self._view = RoundsView(rounds)
         self._workload = rounds.workload
         self._ledger = ledger
         self._data = data
@@ -45,9 +47,9 @@ class Measure:
     def count(self, now: float, learner_id: int | None = None) -> None:
         """Count the work of all learners again, or only that of one which has sent a report."""
         done = self._workload.recorded
-        learner_ids = list(self._rounds.members) if learner_id is None else [learner_id]
+        learner_ids = list(self._view.members) if learner_id is None else [learner_id]
         if learner_id is None:
-            is_over = self._rounds.phase is not RunPhase.TRAINING
+            is_over = self._view.phase is not RunPhase.TRAINING
             done = WorkDone(
                 tokens=Count(self._ledger.tokens_merged, limit=math.inf if is_over else done.tokens.limit),
                 examples=Count(self._ledger.examples_merged, limit=math.inf if is_over else done.examples.limit),
@@ -55,12 +57,12 @@ class Measure:
         accounts = [self._ledger.accounts[who] for who in learner_ids if who in self._ledger.accounts]
         self._record(
             WorkDone(
-                global_step=self._rounds.outer_step,
+                global_step=self._view.outer_step,
                 tokens=done.tokens.with_pending({one.learner_id: one.tokens_pending for one in accounts}),
                 examples=done.examples.with_pending({one.learner_id: one.examples_pending for one in accounts}),
-                data=self._data.read(self._rounds, now),
+                data=self._data.read(self._view, now),
                 step_examples={**done.step_examples, **{who: self._step_examples(who) for who in learner_ids}},
-                drift_steps=self.drift.num_steps if self._rounds.phase is RunPhase.TRAINING else 0,
+                drift_steps=self.drift.num_steps if self._view.phase is RunPhase.TRAINING else 0,
             )
         )
 
@@ -80,7 +82,7 @@ class Measure:
     def follow_steps(self, member: Member) -> None:
         """Count the steps that a learner has reported, if the run lasts until a script has taken all of its own."""
         if isinstance(self._workload.length, LoopSteps):
-            self.drift.record(member, self._rounds.outer_step)
+            self.drift.record(member, self._view.outer_step)
             self._record(self._workload.recorded._replace(drift_steps=self.drift.num_steps))
 
     def _record(self, done: WorkDone) -> None:
@@ -112,14 +114,14 @@ class Measure:
             return self._share_per_second(member) * member.step_seconds * self._step_time_factor(member)
         share = sum(
             self._workload.share_of_step(one) * min(member.step_seconds / one.step_seconds, 1)
-            for one in self._rounds.members.working
+            for one in self._view.members.working
         )
         return min(share, self._workload.length.max_share_per_step)
 
     def _share_per_second(self, reporter: Member) -> float:
         """Return the speed of the run. All learners are visited only after a step, a merge or a change of role."""
-        if self._working is not self._rounds.members.working:
-            self._working = self._rounds.members.working
+        if self._working is not self._view.members.working:
+            self._working = self._view.members.working
             self._speeds = {one.learner_id: self._speed_of(one) for one in self._working}
         elif reporter.learner_id in self._speeds:
             self._speeds[reporter.learner_id] = self._speed_of(reporter)
@@ -154,11 +156,11 @@ class Measure:
         run_spec = self._run_spec
         if self._workload.length.unit is Unit.STEPS:
             return
-        per_step = self._share_per_second(reporter) * self._rounds.members.pace_seconds
+        per_step = self._share_per_second(reporter) * self._view.members.pace_seconds
         if not per_step:
             return
         share_left = 1 - self._workload.share()
-        run_spec.estimated_steps = max(self._rounds.outer_step + math.ceil(round(share_left / per_step, 6)), 1)
+        run_spec.estimated_steps = max(self._view.outer_step + math.ceil(round(share_left / per_step, 6)), 1)
         self._record(self._workload.recorded)
         decay_share = min(self._decay_steps * per_step, share_left)
         has_begun = share_left <= run_spec.decay_share  # a change would now make the rate jump

@@ -20,6 +20,7 @@ from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.protocol.syncer.progress.recipe import Recipe
 from hf_diloco.protocol.syncer.progress.schedules import Schedules
 from hf_diloco.protocol.syncer.rounds import Action, Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
@@ -55,6 +56,7 @@ class SharedProgress:
     ) -> None:
         self._run_spec = run_spec
         self._rounds = rounds
+        self._view = RoundsView(rounds)
         self._ledger = ledger
         self._data = data
         self._links = links
@@ -134,12 +136,12 @@ class SharedProgress:
             self._links.send([learner_id], ms.Notice(text=warning, is_advice=is_advice))
 
     def _has_run_gone_on_without(self, learner_id: int, now: float) -> bool:
-        others = [one for one in self._rounds.members.working if one.steps and one.learner_id != learner_id]
+        others = [one for one in self._view.members.working if one.steps and one.learner_id != learner_id]
         have_continued = any(now > other.linked_at + self._run_spec.config.link_timeout_seconds for other in others)
         return have_continued or learner_id in self._missed_stop
 
     def _check_apart(self, learner_id: int, hello: ms.Hello, now: float) -> None:
-        config, members = self._run_spec.config, self._rounds.members
+        config, members = self._run_spec.config, self._view.members
         self._reported.pop(learner_id, None)
         if not (hello.global_step or hello.continues_checkpoint):
             self._reported[learner_id] = Work()
@@ -150,7 +152,7 @@ class SharedProgress:
             return
         self._apart.add(learner_id)
         # With a quorum above 1, the fastest learners are always ahead of the outer step.
-        run_step = max([self._rounds.outer_step, *(member.global_step for member in members.values())])
+        run_step = max([self._view.outer_step, *(member.global_step for member in members.values())])
         if self._run_spec.length.unit is Unit.STEPS and own_step > run_step + config.sync_every:
             self._schedules.set_back(learner_id, own_step - run_step)
             self._tape.warn(
@@ -162,12 +164,12 @@ class SharedProgress:
     def on_run_clock(self, learner_id: int, message: _Report) -> _Report:
         """Return a message with the run's step in place of that of a learner which has yet to set its clock back."""
         if self._schedules.is_ahead(learner_id):
-            return replace(message, global_step=min(message.global_step, self._rounds.outer_step))
+            return replace(message, global_step=min(message.global_step, self._view.outer_step))
         return message
 
     def missed_stop(self) -> list[int]:
         """Return the learners that may train on by themselves, although the others have been stopped."""
-        members = self._rounds.members
+        members = self._view.members
         expected = {who for who, member in members.items() if member.connection is not Connection.LEFT}
         stopped = {who for who in expected if self._ledger.account(who).has_ended}
         if members.suspended_until is not None and stopped:
@@ -206,19 +208,19 @@ class SharedProgress:
         self._schedules.acknowledge(learner_id, message)
         if self.recipe is not None:
             self.recipe.acknowledge(learner_id, message.schedule)
-        member = self._rounds.members[learner_id]
+        member = self._view.members[learner_id]
         if member.activity in FINISHED:  # no later report would set its clock back
             self._send(learner_id, self._schedules.review(learner_id, Schedule(), time.monotonic()))
-        elif member.steps == 2 and self._rounds.phase is RunPhase.TRAINING:
+        elif member.steps == 2 and self._view.phase is RunPhase.TRAINING:
             # Its second report, which tells its speed, arrived while the cautious schedule was still in flight.
             self._send(learner_id, self._schedules.review(learner_id, self.measure.position(member), time.monotonic()))
 
     def review(self, learner_id: int, report: ms.Progress) -> list[Action]:
         """Update the progress and the schedules after a learner's report, and return the actions that follow."""
-        if self._rounds.phase is not RunPhase.TRAINING:
+        if self._view.phase is not RunPhase.TRAINING:
             return []
         now = time.monotonic()
-        member = self._rounds.members[learner_id]
+        member = self._view.members[learner_id]
         self._reviewed_at = now
         self.rate_limit.record(learner_id, report.rate_offer)
         self.measure.follow_steps(member)
@@ -227,13 +229,13 @@ class SharedProgress:
         self._count(learner_id, Work(report.steps, report.tokens, report.examples))
         if self.recipe is not None:
             self.recipe.record_steps(learner_id, report.steps)
-            self.recipe.review(self._rounds.outer_step)
+            self.recipe.review(self._view.outer_step)
         if self._batch is not None and (advice := self._batch.take_growth_advice()):
             self._warn(*advice, is_advice=True)
         self.measure.estimate(member)
         position = self.measure.position(member)
         is_waiting = report.expects_end
-        if is_waiting and self._rounds.deliveries.needs_trial_step(member, now):
+        if is_waiting and self._view.needs_trial_step(member, now):
             position = position.with_step_left()
         actions = self._rounds.instruct(learner_id, now, is_waiting=is_waiting, has_step_left=position.has_step_left)
         if not (is_waiting and member.instruction is Instruction.STOP):
@@ -253,11 +255,11 @@ class SharedProgress:
 
     def take_data_report(self, learner_id: int, report: ms.DataReport) -> ms.DataReport:
         """Pass a report to the data distribution, which leases no more than the learner can deliver in time."""
-        member, now = self._rounds.members[learner_id], time.monotonic()
+        member, now = self._view.members[learner_id], time.monotonic()
         max_steps = math.inf
         if isinstance(report, ms.DataRequest) and self._run_spec.length.unit is Unit.EPOCHS:
-            max_steps = self._rounds.delivery_times.steps_left(member, now)
-        report = self._data.take(learner_id, report, self._rounds, now, max_steps)
+            max_steps = self._view.steps_left(member, now)
+        report = self._data.take(learner_id, report, self._view, now, max_steps)
         self.measure.count(now, learner_id)
         self._announce(now)
         return report
@@ -274,10 +276,10 @@ class SharedProgress:
 
     def _announce(self, now: float) -> None:
         """Send the progress to the learners that take no steps, because they evaluate, join or wait for data."""
-        for member in self._schedules.take_paused(self._rounds.workload.share(), now):
+        for member in self._schedules.take_paused(self._view.share_done, now):
             is_paused = member.steps > 0 and member.activity is Activity.ACTIVE  # the others get a lease first
             position = self.measure.position(member if member.steps else None, is_paused=is_paused)
-            merged_at = max(version.outer_step for version in self._rounds.current) if member.steps else 0
+            merged_at = max(version.outer_step for version in self._view.current) if member.steps else 0
             if position.progress or merged_at:
                 self._send(member.learner_id, self._schedules.announce(member, position, merged_at))
 
@@ -290,14 +292,14 @@ class SharedProgress:
         self.measure.count(time.monotonic())
         if self._had_ended:
             return
-        unit, outer_step = self._run_spec.length.unit, self._rounds.outer_step
+        unit, outer_step = self._run_spec.length.unit, self._view.outer_step
         has_epochs = unit is Unit.EPOCHS and not any(one.num_unread for one in self._data.coverage())
-        if has_epochs or (unit.follows_tokens and self._rounds.workload.share() >= 1 - LENGTH_TOLERANCE):
+        if has_epochs or (unit.follows_tokens and self._view.share_done >= 1 - LENGTH_TOLERANCE):
             self._run_spec.estimated_steps = max(outer_step - 1 if checkpoint_step < outer_step else outer_step, 1)
 
     def tell_latecomers(self) -> None:
         """Tell the learners that are still joining that the run has ended without them."""
-        for member in self._rounds.members.connected():
+        for member in self._view.members.connected():
             has_trained = self._ledger.account(member.learner_id).tokens_trained > 0
             if member.instruction is Instruction.WAIT and not has_trained and member.linked_at < self._reviewed_at:
                 text = (
@@ -310,9 +312,9 @@ class SharedProgress:
         was_stopped = member.instruction is Instruction.STOP
         if was_stopped or member.activity not in FINISHED or member.learner_id in self._ended_early:
             return
-        share = self._rounds.workload.completion(member)
+        share = self._view.completion(member)
         has_others = not all(
-            other.activity in FINISHED or other.connection is Connection.LEFT for other in self._rounds.members.values()
+            other.activity in FINISHED or other.connection is Connection.LEFT for other in self._view.members.values()
         )
         if has_others and share < 1 - LENGTH_TOLERANCE:
             self._ended_early.add(member.learner_id)

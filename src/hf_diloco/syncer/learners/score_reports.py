@@ -10,7 +10,7 @@ from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.syncer.membership.hangs import HUNG_SECONDS
 from hf_diloco.protocol.syncer.membership.member_states import Connection
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog, Offer
 from hf_diloco.storage.catalog.scores import ScriptScore
@@ -33,7 +33,7 @@ class ScoreReports:
     An event that enters a score is durable, because the next checkpoint may delete the model that it supersedes.
     """
 
-    def __init__(self, catalog: Catalog, rounds: Rounds, tape: Tape, links: SyncerLinks, run_dir: Path) -> None:
+    def __init__(self, catalog: Catalog, rounds: RoundsView, tape: Tape, links: SyncerLinks, run_dir: Path) -> None:
         self._catalog = catalog
         self._rounds = rounds
         self._tape = tape

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import shlex
 
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.storage.rollback import fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.tape import Tape
 
 
-def warn_if_unrepaired(rounds: Rounds, directory: RunDirectory, tape: Tape) -> None:
+def warn_if_unrepaired(rounds: RoundsView, directory: RunDirectory, tape: Tape) -> None:
     """Warn if the model that was just saved is a recent average of models that were long apart."""
-    num_steps = rounds.rivals.repaired_at - rounds.outer_step
+    num_steps = rounds.repaired_at - rounds.outer_step
     if num_steps <= 0:
         return
     text = (
         "The saved model is a recent average of models that trained apart for long, and may be worse than "
         f"each of them. Evaluate it before you use it, or continue the run for about {num_steps:,} steps."
     )
-    if step := fallback_step(directory, rounds.rivals.sound_step):
+    if step := fallback_step(directory, rounds.sound_step):
         path = directory.path.resolve()
         command = shlex.join(["hf-diloco", "export", str(path), f"{path}-step-{step}", "--checkpoint", str(step)])
         text += f" To export the newest checkpoint from before the average: {command}"

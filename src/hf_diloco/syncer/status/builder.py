@@ -15,7 +15,7 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.syncer.ending.stages import RunPhase
-from hf_diloco.protocol.syncer.membership.member_states import FINISHED, LINKED
+from hf_diloco.protocol.syncer.membership.member_states import LINKED
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.saved_run import History, SavedRun
@@ -56,7 +56,7 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status = _while_waiting(process, now) if run is None else _while_running(run, now)
     if process.is_stopping and status.state != "finished":
         status.state = "stopped"
-    if process.is_stopping or (run is not None and run.rounds.done(now)):
+    if process.is_stopping or (run is not None and run.view.done(now)):
         status.waits, status.wait_notes = [], []
     if run is not None and not process.is_stopping:
         status.wait_notes += run.amendments.wait_notes(now) or run.score_reports.wait_notes(now)
@@ -75,7 +75,7 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
     status.num_shards = config.num_shards or config.expected_learners
     status.total_tokens = config.total_tokens
     status.syncer_shards = config.syncer_shards
-    status.wire_format = config.wire_format if run is None else run.rounds.traffic.plan.download_format
+    status.wire_format = config.wire_format if run is None else run.view.link_plan.download_format
     status.automatic_settings = [name for name in ("wire_format", "sync_every") if config.is_automatic(name)]
     status.offers_rpc = getattr(process.links, "offers_rpc", None)
     if status.state != "finished":
@@ -141,26 +141,26 @@ def stored_status(saved: SavedRun, history: History, catalog: Catalog, now: floa
 
 def _while_running(run: RunCoordinator, now: float) -> Status:
     config = run.run_spec.config
-    status = run.ledger.status(_states_and_notes(run, now), now, wants_damping=run.rounds.config.damping != "off")
+    status = run.ledger.status(_states_and_notes(run, now), now, wants_damping=run.view.config.damping != "off")
     status.state = _state_name(run)
     status.outer_step = run.outer_step
-    status.progress = run.rounds.workload.share()
+    status.progress = run.view.share_done
     status.num_partitions = run.run_spec.hello.num_shards
     status.total_epochs = run.run_spec.num_epochs
     _describe_recipe(status, run, status.progress)
-    if config.recipe_learners is None and all(member.steps for member in run.rounds.members.connected()):
-        status.batch_tokens = [round(one.tokens / one.steps) for one in run.rounds.members.working if one.tokens]
+    if config.recipe_learners is None and all(member.steps for member in run.view.members.connected()):
+        status.batch_tokens = [round(one.tokens / one.steps) for one in run.view.members.working if one.tokens]
     status.total_steps = run.run_spec.last_step
     status.tokens_planned = run.ledger.tokens_planned(run.run_spec)
     status.tokens_undone = run.ancestry.tokens_undone
     status.num_fragments = config.num_fragments
     status.eval_every = config.eval_every
     status.model_bytes = 4 * run.run_spec.layout.num_parameters
-    if run.rounds.members.present:
-        status.step_seconds = run.rounds.traffic.step_seconds
-    status.effective_sync_every = round(run.rounds.effective_sync_every, 1)
+    if run.view.members.present:
+        status.step_seconds = run.view.step_seconds
+    status.effective_sync_every = round(run.view.effective_sync_every, 1)
     if status.state == "training" and status.merges:
-        bytes_left = run.rounds.bytes_until(run.run_spec.last_step)
+        bytes_left = run.view.bytes_until(run.run_spec.last_step)
         status.projected_bytes = status.bytes_received + status.bytes_sent + round(bytes_left)
     status.coverage = run.data.coverage()
     status.overlap = run.overlap.latest
@@ -177,18 +177,18 @@ def _while_running(run: RunCoordinator, now: float) -> Status:
         if (reason := run.evictions.reasons.get(learner.learner_id)) is not None:
             learner.evicted = True
             learner.note = f"evicted: {reason}"
-        member = run.rounds.members.get(learner.learner_id)
+        member = run.view.members.get(learner.learner_id)
         if member is not None and member.incarnation:  # else it left under an earlier syncer
-            learner.finished = member.activity in FINISHED or learner.learner_id in run.rounds.possible_end.finished
+            learner.finished = run.view.has_finished(member)
         if member is not None and member.connection in LINKED:
             learner.hung = member.is_hung
-            upload = run.rounds.traffic.upload_plan(member)
+            upload = run.view.upload_plan(member)
             learner.wire_format = upload.wire_format
             learner.sync_every = round(upload.interval)
-            learner.needed_bytes_per_second = run.rounds.traffic.needed_bytes_per_second(member)
+            learner.needed_bytes_per_second = run.view.needed_bytes_per_second(member)
             learner.upload_bytes_per_second = _rate(member.upload_meter.seconds_per_byte)
             learner.download_bytes_per_second = _rate(member.download_seconds_per_byte)
-    return msgspec.structs.replace(status, **run.rounds.waits_for(now))
+    return msgspec.structs.replace(status, **run.view.waits_for(now))
 
 
 def _describe_incidents(status: Status, run: RunCoordinator) -> None:
@@ -223,18 +223,18 @@ def _rate(seconds_per_byte: float | None) -> float | None:
 
 
 def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, str]]:
-    is_over = run.rounds.phase is RunPhase.FINISHED
+    is_over = run.view.phase is RunPhase.FINISHED
     learners = {}
     if run.ancestry.began_as_branch:  # it counts the original run's learners, but expects none of them
         learners = dict.fromkeys(run.ledger.accounts, ("left", "trained the original run"))
-    for learner_id, member in run.rounds.members.items():
+    for learner_id, member in run.view.members.items():
         learners[learner_id] = member.state(now), "" if is_over else member.note(now)
     evaluator = run.evaluations.evaluator
     if evaluator is not None and not is_over:
         state, note = learners[evaluator]
         if run.evaluations.has_begun or not note:
             learners[evaluator] = state, "evaluating the global model"
-    for learner_id, note in run.rounds.hangs.notes(now).items():
+    for learner_id, note in run.view.hang_notes(now).items():
         learners[learner_id] = learners[learner_id][0], note
     if run.checkpointer.disk_notes:  # The syncer reads no reports meanwhile, so a silent learner is not at fault.
         for learner_id, (state, _) in learners.items():
@@ -244,13 +244,13 @@ def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, s
 
 
 def _state_name(run: RunCoordinator) -> str:
-    if not run.rounds.started:
+    if not run.view.started:
         return "waiting"
-    if run.rounds.phase is RunPhase.FINISHED:
+    if run.view.phase is RunPhase.FINISHED:
         return "finished"
-    if run.rounds.phase in (RunPhase.DRAINING, RunPhase.SAVING):
+    if run.view.phase in (RunPhase.DRAINING, RunPhase.SAVING):
         return "finishing"
-    return "training" if run.rounds.members.connected() else "no learners"
+    return "training" if run.view.members.connected() else "no learners"
 
 
 def _describe_bottleneck(status: Status, ledger: Ledger, cpu_load: float) -> None:

@@ -8,7 +8,7 @@ from collections import defaultdict
 
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
-from hf_diloco.protocol.syncer.rounds import Rounds
+from hf_diloco.protocol.syncer.view import RoundsView
 from hf_diloco.protocol.wait_reason import Wait, WaitReason, describe
 from hf_diloco.storage import events
 from hf_diloco.storage.status_file import Status, WaitStatus
@@ -30,7 +30,7 @@ _Key = tuple[int | None, WaitReason]
 class WaitReport:
     """Follows :attr:`Rounds.waits`. Ordinary training is not reported."""
 
-    def __init__(self, rounds: Rounds, links: SyncerLinks, tape: Tape, evictions: Evictions) -> None:
+    def __init__(self, rounds: RoundsView, links: SyncerLinks, tape: Tape, evictions: Evictions) -> None:
         self._evictions = evictions
         self._rounds = rounds
         self._links = links
@@ -86,7 +86,7 @@ class WaitReport:
     def _announce(self, waits: list[Wait], told_at: dict[int | None, float], now: float) -> None:
         awaited = {wait.learner_id for wait in waits}
         is_at_epoch = waits[0].reason is WaitReason.END_OF_EPOCH
-        idle = self._rounds.possible_end.arrived() if is_at_epoch else self._rounds.members.resting
+        idle = self._rounds.waiting_after_epoch() if is_at_epoch else self._rounds.members.resting
         waiting = [member.learner_id for member in idle if member.learner_id not in awaited]
         for learner_id in (None, *waiting):
             if now < told_at.get(learner_id, -math.inf) + _REPEAT_SECONDS:
