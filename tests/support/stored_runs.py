@@ -19,18 +19,21 @@ RELEASES = (
     "ea3e16b",
     "28f61b4",
     "e31f70a",
+    "15607a8",
 )
-RUNS = [
+ALL_RUNS = [
     (release, path.name.removesuffix(".tar.gz"))
     for release in RELEASES
     for path in sorted((FIXTURES / release).glob("*.tar.gz"))
     if path.name != "mirror.tar.gz"
 ]
+KILLED_RUNS = [(release, kind) for release, kind in ALL_RUNS if kind.endswith("killed")]
+RUNS = [run for run in ALL_RUNS if run not in KILLED_RUNS]  # finished, or stopped in good order
 
 
 def training_script(release: str, kind: str = "finished") -> Path:
     """Return the training script that created a stored run of a release."""
-    name = "train_stream.py" if kind.startswith("stream") else "train.py"
+    name = {"stream": "train_stream.py", "steps": "train_steps.py"}.get(kind.partition("-")[0], "train.py")
     for earlier in reversed(RELEASES[: RELEASES.index(release) + 1]):
         if (FIXTURES / earlier / name).exists():
             return FIXTURES / earlier / name
