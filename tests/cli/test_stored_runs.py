@@ -1,6 +1,7 @@
 """Tests that runs from earlier releases can be opened and resumed, and that newer formats are rejected."""
 
 import errno
+import hashlib
 import json
 import shutil
 import sys
@@ -10,20 +11,21 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.children import Process
-from support.stored_runs import FIXTURES, RELEASES, RUNS, contents, training_script, unpack
+from support.stored_runs import ALL_RUNS, FIXTURES, KILLED_RUNS, RELEASES, RUNS, contents, training_script, unpack
 
 from hf_diloco.algorithm.codec import digest
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import events
+from hf_diloco.storage.migrations.checkpoints import migrate_checkpoint
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_format import RUN_FORMAT, check_format, upgrade_metadata
+from hf_diloco.storage.run_format import RUN_FORMAT, check_format
 from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.storage.tape import Tape, read_events
 from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.status.accounting import Account
 from hf_diloco.tools.report.page import short
 
-NUM_STEPS = {"b697e99": 120, "2546aff": 120}
+NUM_STEPS = 120
 BY_EPOCHS = RELEASES[2:]  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
 FORMATS = {
@@ -41,6 +43,7 @@ FORMATS = {
     "ea3e16b": 10,
     "28f61b4": 11,
     "e31f70a": 12,
+    "15607a8": 13,
 }
 MERGE_RULES = {
     "b697e99": "rda-per-tensor",
@@ -57,7 +60,10 @@ MERGE_RULES = {
     "ea3e16b": "rms",
     "28f61b4": "rms",
     "e31f70a": "rms",
+    "15607a8": "rms",
 }
+EXPORTS = json.loads((FIXTURES / "exports.json").read_text())
+WITHOUT_JOURNAL = "b697e99"
 
 
 def backed_up_files(run):
@@ -65,10 +71,22 @@ def backed_up_files(run):
     return {path: content for path, content in contents(run.path).items() if path.parts[0] != run.gone_back.name}
 
 
+def checksum_of_weights(directory):
+    return hashlib.sha256((directory / "model.safetensors").read_bytes()).hexdigest()
+
+
+def last_durable_step(release, saved, merges):
+    return merges[-1].version.outer_step if merges and release != WITHOUT_JOURNAL else saved.facts.outer_step
+
+
 def resume_case(release, kind):
-    """Leave an older release's plain run to the extended suite if another of its runs covers the same records."""
-    wider_kind = {"interrupted": "interrupted-sharded", "stream-interrupted": "stream-recipe-interrupted"}.get(kind)
-    is_covered = (release, wider_kind) in RUNS and release != RELEASES[-1]
+    """Leave a run to the extended suite if another one of its release covers the same records."""
+    wider_kinds = {
+        "interrupted": ("killed", "interrupted-sharded"),
+        "interrupted-sharded": ("killed", "stream-killed"),
+        "stream-interrupted": ("stream-killed", "stream-recipe-interrupted"),
+    }
+    is_covered = any((release, wider_kind) in ALL_RUNS for wider_kind in wider_kinds.get(kind, ()))
     return pytest.param(release, kind, marks=[pytest.mark.extended] if is_covered else [])
 
 
@@ -105,6 +123,7 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
     assert hf_diloco("export", run, tmp_path / "exported")[0] == 0
     exported, stored = (load_file(path / "model.safetensors") for path in (tmp_path / "exported", run / "model"))
     torch.testing.assert_close(exported, stored, rtol=0, atol=0)
+    assert checksum_of_weights(tmp_path / "exported") == EXPORTS[f"{release}/{kind}"]
 
     saved = latest_run(RunDirectory(run, create=False))
     assert saved.run_spec.config.merge == MERGE_RULES[release]
@@ -114,18 +133,39 @@ def test_old_runs_support_status_report_and_export(hf_diloco, tmp_path, release,
     assert contents(run) == original
 
 
+@pytest.mark.fast
+@pytest.mark.parametrize(("release", "kind"), KILLED_RUNS)
+def test_killed_run_exports_the_merges_in_its_journal(hf_diloco, tmp_path, release, kind):
+    run = RunDirectory(unpack(release, kind, tmp_path), create=False)
+    original, saved = contents(run.path), latest_run(run)
+    merges = saved.history(run.tape).merges
+    assert len(merges) > 4, "every fragment was merged after the checkpoint"
+
+    assert hf_diloco("status", run.path)[0] == 0
+    assert hf_diloco("report", run.path, "--out", tmp_path / "report.html")[0] == 0
+    code, out, error = hf_diloco("export", run.path, tmp_path / "exported")
+    assert (code, "lacks the last" in error) == (0, release == WITHOUT_JOURNAL)
+    assert f"at step {last_durable_step(release, saved, merges)} " in out
+    assert checksum_of_weights(tmp_path / "exported") == EXPORTS[f"{release}/{kind}"]
+    assert contents(run.path) == original
+
+
 @pytest.mark.distributed
 @pytest.mark.long
-@pytest.mark.parametrize(("release", "kind"), [resume_case(*run) for run in RUNS if run[1] != "finished"])
+@pytest.mark.parametrize(("release", "kind"), [resume_case(*run) for run in ALL_RUNS if run[1] != "finished"])
 def test_interrupted_run_resumes(tmp_path, release, kind):
     run = RunDirectory(unpack(release, kind, tmp_path), create=False)
     original = backed_up_files(run)
     before = run.load_status()
     saved = latest_run(run)
     digests = [digest(saved.fragment(index).tensors["published"]) for index in range(4)]
+    merges = saved.history(run.tape).merges
+    num_lost = len(merges) if release == WITHOUT_JOURNAL else 0
+    for merge in merges[num_lost:]:
+        digests[merge.fragment_index] = merge.digest
 
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
-    command += ["--syncer-shards", 2] if kind == "interrupted-sharded" else []
+    command += ["--syncer-shards", 2] if saved.run_spec.config.syncer_shards == 2 else []
     command += ["--run-dir", "run", training_script(release, kind)]
     # What a run has stored does not depend on the transport, and the direct one needs far fewer processes.
     environment = {} if release == RELEASES[-1] else {"HF_DILOCO_TRANSPORT": "direct"}
@@ -135,14 +175,14 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     (recovered,) = (
         event for event in read_events(run.tape, saved.facts.tape_bytes) if isinstance(event, events.Recovered)
     )
-    assert (recovered.outer_step, recovered.merges_lost) == (before.outer_step, 0)
+    assert (recovered.outer_step, recovered.merges_lost) == (last_durable_step(release, saved, merges), num_lost)
     assert [fragment.digest for fragment in recovered.fragments] == digests
     after = run.load_status()
     assert (after.state, after.outer_step) == ("finished", after.total_steps)
     assert after.merges > before.merges
     assert min(row.loss for row in after.learners if row.loss) < min(row.loss for row in before.learners if row.loss)
     if kind.startswith("stream"):
-        if kind == "stream-interrupted":
+        if "recipe" not in kind:
             assert after.total_steps == NUM_STREAM_STEPS
         else:
             assert (after.recipe_batch_size, after.recipe_total_steps) == (4, NUM_STREAM_STEPS)
@@ -151,10 +191,10 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
             # would add a third.
             assert NUM_STREAM_STEPS - 2 <= after.coverage[0].num_trained / 4 <= 1.15 * NUM_STREAM_STEPS
         assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
-    elif release in BY_EPOCHS:
+    elif release in BY_EPOCHS and not kind.startswith("steps"):
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
-        assert after.total_steps == NUM_STEPS[release]
+        assert after.total_steps == NUM_STEPS
     assert check_format(run.path) == RUN_FORMAT
     backup = contents(run.path / f"backup-format-{FORMATS[release]}")
     assert {path: backup.get(path) for path in original} == original
@@ -206,9 +246,9 @@ def test_failed_upgrade_can_be_retried_safely(tmp_path, monkeypatch):
 @pytest.mark.fast
 def test_restarted_learner_keeps_its_token_totals(tmp_path):
     index = unpack("b697e99", "interrupted", tmp_path) / "checkpoints" / "step-00000043" / "checkpoint.json"
-    meta = json.loads(index.read_text())["meta"]
-    meta["facts"]["accounts"][0] |= {"tokens_before": 500, "tokens": 300, "tokens_merged": 700.0}
-    account = Account(**upgrade_metadata(meta)["facts"]["accounts"][0], has_ended=True)
+    stored = json.loads(index.read_text())
+    stored["meta"]["facts"]["accounts"][0] |= {"tokens_before": 500, "tokens": 300, "tokens_merged": 700.0}
+    account = Account(**migrate_checkpoint(stored)["facts"]["accounts"][0], has_ended=True)
     assert (account.tokens_trained, account.tokens_merged, account.tokens_lost) == (800, 700, 100)
 
 

@@ -66,7 +66,7 @@ def test_learner_from_old_release_is_reported_once(capfd):
                     16, b"\0"
                 )
         assert syncer.receive(0.0) is None
-    assert capfd.readouterr().err.count(f"hf-diloco 0.1.0 (protocol 1), but this syncer has hf-diloco {version}") == 1
+    assert capfd.readouterr().err.count(f"older hf-diloco (protocol 1), but this syncer has hf-diloco {version}") == 1
 
 
 def test_all_process_groups_choose_a_reachable_interface():

@@ -244,7 +244,7 @@ def test_version_mismatch_error_shows_both_versions(stack, caplog):
     with socket.create_connection(("127.0.0.1", port), DEADLINE_SECONDS) as sock, sock.makefile("rb") as reply:
         sock.sendall(b"HFDL\x00\x02C\x00")
         assert reply.read()[:6] == MAGIC
-    assert "it has hf-diloco 0.2.0 (protocol 2), but this syncer has" in caplog.text
+    assert "it has an older hf-diloco (protocol 2), but this syncer has" in caplog.text
     with socket.create_server(("127.0.0.1", 0)) as old_syncer:
         link = NetworkLearnerLink("127.0.0.1", old_syncer.getsockname()[1], TOKEN, 0, "a", transport="direct")
         opened(stack, link)

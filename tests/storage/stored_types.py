@@ -8,11 +8,11 @@ import json
 import typing
 
 from hf_diloco.core.settings import SyncerConfig
-from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.shard_messages import FragmentInfo
 from hf_diloco.storage import events
 from hf_diloco.storage.run_format import RUN_FORMAT
 from hf_diloco.storage.saved_run import Facts
+from hf_diloco.storage.stored_hello import StoredHello
 from hf_diloco.syncer.status.accounting import Account
 
 
@@ -30,7 +30,7 @@ def describe(kind, found):
 def stored_types():
     """Return the run format and the fields of every stored record type."""
     found = {}
-    for kind in (Facts, Account, FragmentInfo, Hello, SyncerConfig, *events.KINDS.values()):
+    for kind in (Facts, Account, FragmentInfo, StoredHello, SyncerConfig, *events.KINDS.values()):
         describe(kind, found)
     return {"format": RUN_FORMAT, "types": dict(sorted(found.items()))}
 

@@ -55,12 +55,6 @@ def implied_settings(config: SyncerConfig) -> dict[str, Any]:
     return {name: value for name, value in implied if name not in chosen and getattr(config, name) == value}
 
 
-def without_fixed_waits(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Unset the waits that releases up to 0.4 stored as their defaults, so that they follow the step time."""
-    former_defaults = {"max_grace_seconds": 10.0, "finish_wait_seconds": 60.0, "checkpoint_every_seconds": 60.0}
-    return {name: None if value == former_defaults.get(name) else value for name, value in stored.items()}
-
-
 def minimal_settings(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings needed to reproduce a configuration, omitting defaults and preset values.
 

@@ -31,6 +31,8 @@ from torch import Tensor
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
 from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.storage.files import NotWrittenError, checksum_of, flush, link_or_copy, undo_interrupted_replacements
+from hf_diloco.storage.migrations.checkpoints import migrate_checkpoint
+from hf_diloco.storage.run_format import RUN_FORMAT
 
 logger = logging.getLogger(__name__)
 
@@ -109,10 +111,7 @@ def save_checkpoint(
         for path in sorted(temporary.rglob("*")):
             if path.is_file() and (name := str(path.relative_to(temporary))) not in checksums:
                 checksums[name] = _checksum(path)
-        index = {"format": _FORMAT, "outer_step": outer_step, "meta": dict(meta), "files": checksums}
-        (temporary / _INDEX).write_text(
-            json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8"
-        )
+        _write_index(temporary / _INDEX, outer_step, meta, checksums)
         replace_directory(temporary, target)
     except BaseException as error:
         shutil.rmtree(temporary, ignore_errors=True)
@@ -128,10 +127,9 @@ def save_checkpoint(
 def replace_meta(checkpoint: Checkpoint, meta: dict[str, Any]) -> Checkpoint:
     """Replace a checkpoint's metadata atomically. Raise ``DiLoCoError`` if it cannot be written."""
     outer_step, checksums, _ = _read_index(checkpoint.path)
-    index = {"format": _FORMAT, "outer_step": outer_step, "meta": meta, "files": checksums}
     temporary = checkpoint.path / f".{_INDEX}"
     try:
-        temporary.write_text(json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8")
+        _write_index(temporary, outer_step, meta, checksums)
         flush(temporary)
         temporary.replace(checkpoint.path / _INDEX)
         flush(checkpoint.path)
@@ -145,6 +143,12 @@ def read_meta(path: Path) -> dict[str, Any]:
     return _read_index(path)[2]
 
 
+def _write_index(path: Path, outer_step: int, meta: Mapping[str, Any], checksums: Mapping[str, Any]) -> None:
+    formats = {"format": _FORMAT, "run_format": RUN_FORMAT}
+    index = {**formats, "outer_step": outer_step, "meta": dict(meta), "files": checksums}
+    path.write_text(json.dumps(index, indent=2, default=msgspec.to_builtins) + "\n", encoding="utf-8")
+
+
 def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     index_path = path / _INDEX
     try:
@@ -152,10 +156,10 @@ def _read_index(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
         kind = index["format"]
         outer_step = int(index["outer_step"])
         checksums = dict(index["files"])
-        meta = dict(index["meta"])
+        meta = migrate_checkpoint(index)
     except FileNotFoundError:
         raise DiLoCoError(f"{path} is not a complete checkpoint: {_INDEX} is missing.") from None
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError, KeyError, TypeError, msgspec.ValidationError) as error:
         raise DiLoCoError(f"{index_path} is broken ({type(error).__name__}: {error}).") from error
     if kind != _FORMAT:
         raise DiLoCoError(f"{index_path} has format {kind!r}; this release reads format {_FORMAT}.")
@@ -209,7 +213,7 @@ def _recency(path: Path) -> tuple[int, int]:
     try:
         return msgspec.convert(read_meta(path)["facts"]["ancestry"], Ancestry).first_incarnation, step
     except (DiLoCoError, KeyError, TypeError, msgspec.ValidationError):
-        return 0, step  # an earlier format, or damage that loading it reports
+        return 0, step  # It has no ancestry, or damage that loading it reports.
 
 
 def step_name(outer_step: int) -> str:

@@ -1,6 +1,6 @@
 """Defines the event types of the event tape. Each event is stored as one JSON line, with its fields as the keys.
 
-Readers ignore unknown event types and keys. New fields must have a default so that older tapes remain readable.
+Readers ignore unknown event types and keys. A new field needs a default, or a step in ``migrations/events.py``.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore, periodic_score
+from hf_diloco.storage.migrations.events import migrate_event
 
-TAPE_FORMAT = 1  # raise it only if an older reader would misread the tape
+TAPE_FORMAT = 1  # Raise it only if a reader of this format would misread the tape.
 Line = Mapping[str, Any]  # an event as plain JSON values
 
 
@@ -43,7 +44,7 @@ class Start(Event, kw_only=True, tag="start"):
     incarnation: int = 1  # counts the syncer processes of the run
     address: str = ""
     config: dict[str, Any] = field(default_factory=dict)
-    run_date: str | None = None  # the day on which the run began, for chat templates; None if that was before 0.8.0
+    run_date: str | None = None  # the day on which the run began, for chat templates; None if unknown
 
 
 class Layout(Event, kw_only=True, tag="layout"):
@@ -56,7 +57,7 @@ class Layout(Event, kw_only=True, tag="layout"):
     num_parameters: int = 0
     shapes: dict[str, tuple[int, ...]] | UnsetType | None = UNSET  # None: simulated; unset: not recorded
     adapters: tuple[str, ...] = ()
-    counts_global_steps: bool | None = None  # The run ends at the global step `total_steps`. Earlier tapes have None.
+    counts_global_steps: bool | None = None  # The run ends at the global step `total_steps`. None if unknown.
 
 
 class Values(Event, kw_only=True, tag="values"):
@@ -106,9 +107,9 @@ class Participant(Struct, kw_only=True):
     norm: float = 0.0
     diverged_at: int | None = None  # see `messages.Update`
     learning_rate: float | None = None
-    wire_format: str = ""  # empty before release 0.6.0, when it was always the run's setting
+    wire_format: str = ""  # empty for the run's setting
     discount: float = 1.0  # included in `weight`; below 1 only in release 0.6.0
-    examples: int = 0  # Releases before 0.9.0 counted none.
+    examples: int = 0
 
     @property
     def incarnation(self) -> str:
@@ -133,8 +134,8 @@ class Round(Event, kw_only=True, tag="round"):
     merge_seconds: float = 0.0
     journal_seconds: float = 0.0
     update_seconds: float = 0.0  # spent on checking and adding the updates
-    arithmetic: str | None = None  # the merge implementation, which a replay must match; None before release 0.3.0
-    shares: ms.Shares | None = None  # None for the paper's rule, which all merges followed before release 0.5.0
+    arithmetic: str | None = None  # the merge implementation, which a replay must match; None if unknown
+    shares: ms.Shares | None = None  # None for the paper's rule
     formats: ms.Formats | None = None  # None if both are the run's setting
     rebase: ms.Rebase | None = None
     damping: Damping | None = None
@@ -222,15 +223,9 @@ class Leave(Event, kw_only=True, tag="leave"):
     learner_id: int
     reason: str = ""
     for_good: bool = False  # it is not expected to rejoin
-    preempted: bool | UnsetType = UNSET  # it shut down gracefully after a signal
-    evicted: bool | UnsetType = UNSET
+    preempted: bool = False  # it shut down gracefully after a signal
+    evicted: bool = False
     tokens_trained: int = 0  # total of the process, as last reported
-
-    def __post_init__(self) -> None:
-        if self.preempted is UNSET:  # tapes of earlier releases record this only in the reason
-            self.preempted = self.reason.startswith("told to stop")
-        if self.evicted is UNSET:
-            self.evicted = self.reason.startswith("evicted")
 
 
 class Discarded(Event, kw_only=True, tag="discarded"):
@@ -239,7 +234,7 @@ class Discarded(Event, kw_only=True, tag="discarded"):
     learner_id: int
     tokens_trained: int  # total of the process
     tokens_discarded: int  # likewise, averaged over the fragments
-    reason: str = DiscardReason.UNKNOWN.value  # for those since the previous such event; unknown before release 0.8.0
+    reason: str = DiscardReason.UNKNOWN.value  # for those since the previous such event
 
 
 class Evaluation(Event, kw_only=True, tag="evaluation"):
@@ -266,7 +261,7 @@ class ScriptEvaluation(Event, kw_only=True, tag="script_evaluation"):
 
 
 class BestCheckpoint(Event, kw_only=True, tag="best_checkpoint"):
-    """Records a candidate for the best model of a stage. Before 0.12.0, it was the best of an output directory."""
+    """Records a candidate for the best model of a stage."""
 
     host: str
     output_dir: str
@@ -311,7 +306,7 @@ class Refusal(Event, kw_only=True, tag="refusal"):
     update_id: str | UnsetType = UNSET  # set for a rejected update
     start_over: bool | UnsetType = UNSET
     fragment_index: int | UnsetType = UNSET  # set for a rejected fragment
-    discard_reason: str | UnsetType = UNSET  # set for a rejected update since release 0.8.0
+    discard_reason: str | UnsetType = UNSET  # set for a rejected update
 
     @property
     def rejects_update(self) -> bool:
@@ -386,7 +381,7 @@ class Recovered(Event, kw_only=True, tag="recovered"):
     merges_lost: int = 0
     tokens_lost: float = 0.0  # in those merges
     lost_until: int = 0  # the step of the newest merge that this or an earlier recovery has lost
-    ancestry: Ancestry | None = None  # None before release 0.5.0
+    ancestry: Ancestry | None = None
 
 
 class ShardRestored(Event, kw_only=True, tag="shard"):
@@ -440,6 +435,7 @@ def _plain_int(value: object) -> int:
 
 def from_line(line: Line, where: str = "The event tape") -> Event:
     """Parse a line of the tape into an event. Raise ``DiLoCoError``, prefixed with ``where``, if it is invalid."""
+    line = migrate_event(line)
     kind = KINDS.get(str(line.get("kind")))
     try:
         return msgspec.convert(line, kind) if kind else msgspec.convert({"seconds": line.get("seconds", 0.0)}, Event)

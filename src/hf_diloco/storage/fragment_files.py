@@ -83,6 +83,6 @@ def stored_fragments(checkpoint: Path | None, wanted: Mapping[int, FragmentInfo]
 def is_complete(path: Path, meta: Mapping[str, Any]) -> bool:
     """Return whether every fragment has a file in the checkpoint and a digest in ``meta``."""
     return all(
-        described.get("digest") is not None and fragment_path(path, index).exists()
+        described.get("digest") and fragment_path(path, index).exists()
         for index, described in enumerate(meta["fragments"])
     )

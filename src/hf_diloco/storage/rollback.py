@@ -72,7 +72,7 @@ def has_all_fragments(path: Path) -> bool:
     """Return whether a checkpoint is readable and has the fragments of all syncer shards."""
     try:
         return is_complete(path, read_meta(path))
-    except (DiLoCoError, KeyError):  # damaged, or in the first format
+    except (DiLoCoError, KeyError):  # damaged
         return False
 
 

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from hf_diloco.config import read_secret_file
-from hf_diloco.core.given_settings import changed_before_training, changed_on_resume, without_fixed_waits
+from hf_diloco.core.given_settings import changed_before_training, changed_on_resume
 from hf_diloco.core.settings import (
     MAY_CHANGE,
     SyncerConfig,
@@ -34,6 +34,7 @@ from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.storage import events, run_format, status_file
 from hf_diloco.storage.files import undo_interrupted_replacements, write_whole
+from hf_diloco.storage.migrations.settings import migrate_settings
 from hf_diloco.storage.tape import read_events
 from hf_diloco.storage.tape_parts import tape_exists
 from hf_diloco.systems import fcntl
@@ -137,7 +138,7 @@ class RunDirectory:
     def upgrade(self) -> Path | None:
         """Upgrade the directory to the current format, and return the path of the backup if one was made.
 
-        The backup can still be opened by the older release. If the backup cannot be written, ``DiLoCoError`` is raised
+        The release that wrote the run can still open the backup. If that cannot be written, ``DiLoCoError`` is raised
         and the directory is left unchanged.
         """
         found = run_format.check_format(self.path)
@@ -277,9 +278,7 @@ class RunDirectory:
         """
         try:
             stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
-            if run_format.check_format(self.path) < 4:
-                stored = without_fixed_waits(run_format.upgrade_merge_rule(stored))
-            config = config_from_stored(stored)
+            config = config_from_stored(migrate_settings(stored))
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(
                 f"{self.config} cannot be read: {str(error).rstrip('.')}. Restore it from the `config` of the last "

@@ -17,11 +17,11 @@ from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 from hf_diloco.protocol.length import Epochs, LoopSteps, RecipeSteps, RunLength, Steps, Tokens, Unit
 from hf_diloco.protocol.link_meter import probe_bytes
-from hf_diloco.protocol.message_json import from_wire, to_wire
 from hf_diloco.protocol.messages import DIGEST_PREFIX, Hello, Welcome
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.syncer.transfers.flow import min_num_fragments
 from hf_diloco.storage import events
+from hf_diloco.storage.stored_hello import StoredHello
 
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 # A few fragments may be smaller. A slow link then returns each sooner, and uploads one while it downloads another.
@@ -38,7 +38,7 @@ class RunSpec:
 
     config: SyncerConfig  # with num_fragments, total_steps and num_shards resolved
     layout: FragmentLayout
-    hello: Hello  # from the first learner; steps_from_epochs is set only if total_steps was derived from it
+    hello: StoredHello  # of the first learner; steps_from_epochs is set only if total_steps was derived from it
     learner_id: int
     training_key: str = ""  # the run key at the time when `hello.training` was set
     estimated_steps: int | None = None  # the last step of a run by epochs or tokens, once it has been measured
@@ -69,12 +69,13 @@ class RunSpec:
             total_steps=total_steps,
             num_shards=config.num_shards or hello.num_shards,
         )
-        return cls(resolved, layout, hello, learner_id, recipe=_first_recipe(config, learner_id, hello))
+        first = StoredHello.of(hello)
+        return cls(resolved, layout, first, learner_id, recipe=_first_recipe(config, learner_id, first))
 
     def to_dict(self) -> dict[str, Any]:
         return {
             "config": config_to_dict(self.config),
-            "hello": to_wire(self.hello),
+            "hello": msgspec.to_builtins(self.hello),
             "learner_id": self.learner_id,
             "recipe": self.recipe,
             **{name: getattr(self, name) for name in _OPTIONAL},
@@ -82,10 +83,12 @@ class RunSpec:
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> RunSpec:
-        """Deserialize :meth:`to_dict` output. Raise ``ConfigError`` or ``MessageError`` if it is incompatible."""
+        """Deserialize :meth:`to_dict` output. Raise ``ConfigError`` if it is invalid."""
         config = config_from_stored(values["config"])
-        hello = from_wire(values["hello"])
-        assert isinstance(hello, Hello)
+        try:
+            hello = msgspec.convert(values["hello"], StoredHello)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"The run has stored an invalid description of its first learner: {error}.") from None
         layout = FragmentLayout.build(dict(hello.shapes), config.num_fragments, adapters=hello.adapters)
         optional = {name: values[name] for name in _OPTIONAL if name in values}
         recipe = _read_recipe(values, config, hello)
@@ -218,13 +221,13 @@ class RunSpec:
         return True
 
 
-def _first_recipe(config: SyncerConfig, learner_id: int, hello: Hello) -> RecipeBatch | None:
+def _first_recipe(config: SyncerConfig, learner_id: int, hello: StoredHello) -> RecipeBatch | None:
     if config.recipe_learners is None:
         return None
     return RecipeBatch.proposed_by(learner_id, hello.step, config.recipe_learners, hello.recipe_step)
 
 
-def _read_recipe(values: Mapping[str, Any], config: SyncerConfig, hello: Hello) -> RecipeBatch | None:
+def _read_recipe(values: Mapping[str, Any], config: SyncerConfig, hello: StoredHello) -> RecipeBatch | None:
     if values.get("recipe") is not None:
         try:
             return msgspec.convert(values["recipe"], RecipeBatch)

@@ -23,7 +23,7 @@ class Workload(NamedTuple):
 
 @dataclass
 class FormatCounts:
-    """The numbers of merged updates and of published merges, by wire format. They are empty before format 9."""
+    """The numbers of merged updates and of published merges, by wire format."""
 
     uploads: dict[str, int] = field(default_factory=dict)
     downloads: dict[str, int] = field(default_factory=dict)
@@ -42,7 +42,7 @@ class FormatCounts:
 
 @dataclass
 class DampingTotals:
-    """How many merges were damped, and why others were not. Merges before format 12 are not counted."""
+    """How many merges were damped, and why others were not. It may cover only the last merges of a run."""
 
     num_merges: int = 0
     num_damped: int = 0

@@ -15,14 +15,13 @@ import msgspec
 from torch import Tensor
 
 import hf_diloco
-from hf_diloco.algorithm.codec import digest
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.epoch_progress import EpochProgress
 from hf_diloco.data.leases.state import DataState
 from hf_diloco.data.overlap.sample import TrainedSample
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.protocol.ancestry import Ancestry, Fork
+from hf_diloco.protocol.ancestry import Ancestry
 from hf_diloco.protocol.messages import Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import NO_RATE_LIMIT
@@ -32,7 +31,6 @@ from hf_diloco.protocol.syncer.faults.loss_spikes import RecentLosses
 from hf_diloco.storage import events
 from hf_diloco.storage.auxiliary_journal import read_auxiliary
 from hf_diloco.storage.catalog.catalog import Catalog
-from hf_diloco.storage.catalog.migration import scores_in, with_stand_ins
 from hf_diloco.storage.catalog.scores import Scores
 from hf_diloco.storage.checkpoint import (
     Checkpoint,
@@ -63,9 +61,10 @@ from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.journal import journal_entry, replay_journal
-from hf_diloco.storage.rollback import all_checkpoints, fallback_step, last_rollback
+from hf_diloco.storage.migrations.runs import with_digests, with_last_rollback
+from hf_diloco.storage.migrations.scores import with_stand_ins
+from hf_diloco.storage.rollback import all_checkpoints, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_format import upgrade_metadata
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.run_totals import DampingTotals, FormatCounts, Workload
 from hf_diloco.storage.tape import read_events
@@ -96,11 +95,11 @@ class Facts:
     coverage: tuple[Coverage, ...] = ()
     num_restarts: int = 0  # of the syncer, after it died
     is_running: bool = True  # a syncer was running at ``tape_bytes``
-    gone_learners: list[int] | None = None  # left permanently; None before format 4
+    gone_learners: list[int] = field(default_factory=list)  # left permanently
     replaced_learners: tuple[int, ...] = ()  # see `Member.has_successor`
-    ancestry: Ancestry = field(default_factory=Ancestry)  # empty before format 4
+    ancestry: Ancestry = field(default_factory=Ancestry)
     trained_sample: TrainedSample = field(default_factory=TrainedSample)
-    workload: Workload | None = None  # None in a run that began before format 4
+    workload: Workload | None = None  # None if it has not been counted from the start
     global_step: int = 0  # the clock, which is ahead of ``outer_step`` if the last rounds had nothing to merge
     lost_until: int = 0  # the step of the newest merge that a recovery has lost, which a learner may still hold
     missed_stop: list[int] = field(default_factory=list)  # learners that may have trained on after `hf-diloco stop`
@@ -185,12 +184,10 @@ class SavedRun:
 
     @classmethod
     def from_checkpoint(cls, checkpoint: Checkpoint) -> SavedRun:
-        """Upgrade and validate a checkpoint's metadata. Raise ``DiLoCoError`` if it is invalid."""
+        """Validate a checkpoint's metadata. Raise ``DiLoCoError`` if it is invalid."""
         try:
-            checkpoint = replace(checkpoint, meta=upgrade_metadata(checkpoint.meta))
+            checkpoint = with_digests(checkpoint)
             facts = msgspec.convert(checkpoint.meta.get("facts"), Facts, str_keys=True)
-            if "scores" not in checkpoint.meta["facts"]:
-                facts = replace(facts, scores=scores_in(checkpoint.meta["facts"]))
         except (msgspec.ValidationError, KeyError, TypeError) as error:
             raise DiLoCoError(f"The checkpoint {checkpoint.path} has invalid metadata: {error}.") from None
         return cls(checkpoint, RunSpec.from_dict(checkpoint.meta["terms"]), facts)
@@ -207,10 +204,7 @@ class SavedRun:
 
     def info(self, fragment_index: int) -> FragmentInfo:
         """Return the metadata of a fragment."""
-        described = self.checkpoint.meta["fragments"][fragment_index]
-        if described["digest"] is None:  # the checkpoint has an older format
-            described = {**described, "digest": digest(self.checkpoint.load(group_name(fragment_index))["published"])}
-        return msgspec.convert(described, FragmentInfo, str_keys=True)
+        return msgspec.convert(self.checkpoint.meta["fragments"][fragment_index], FragmentInfo, str_keys=True)
 
     def fragment(self, fragment_index: int) -> SavedFragment:
         """Memory-map a fragment from this checkpoint, or from the matching checkpoint of the shard that owns it."""
@@ -305,13 +299,9 @@ class SavedRun:
     def history(self, tape: Path) -> History:
         """Read the events after this checkpoint from the tape."""
         facts = self.facts
-        gone_learners = set(facts.gone_learners or ())
-        # In format 3, an unfinished run without known learners had been rolled back, so its learners had not left.
-        if facts.gone_learners is None and (facts.known_learners or facts.final):
-            gone_learners = {account["learner_id"] for account in facts.accounts} - set(facts.known_learners)
         history = History(
             known_learners=set(facts.known_learners),
-            gone_learners=gone_learners,
+            gone_learners=set(facts.gone_learners),
             replaced_learners=set(facts.replaced_learners),
             incarnation=facts.incarnation,
             started=facts.started,
@@ -327,27 +317,24 @@ class SavedRun:
         return history.read(self.later_events(tape))
 
     def history_in(self, directory: RunDirectory) -> History:
-        """Like :meth:`history`, but also find the ancestry of a run from before format 4."""
+        """Like :meth:`history`, but with the ancestry from :meth:`ancestry_in` if the tape has none."""
         history = self.history(directory.tape)
         return history if history.ancestry.run_id else replace(history, ancestry=self.ancestry_in(directory))
 
     def ancestry_in(self, directory: RunDirectory) -> Ancestry:
-        """Return this checkpoint's ancestry. Before format 4, only the directory knew the id and the last rollback."""
+        """Return this checkpoint's ancestry. If that has no run id, it gets the one of the directory."""
         ancestry = self.facts.ancestry
         if ancestry.run_id:
             return ancestry
         with contextlib.suppress(OSError):  # a full disk must not prevent a resume
             ancestry = ancestry._replace(run_id=directory.read_or_make_run_id())
-        if not ancestry.forks and (last := last_rollback(directory)).number:
-            ancestry = ancestry._replace(forks=(Fork("rollback", ancestry.run_id, last.outer_step, last.number),))
-        return ancestry
+        return with_last_rollback(ancestry, directory)
 
     def catalog(self, history: History | None = None) -> Catalog:
         """Match the scores of this checkpoint, or those after its ``history``, with the checkpoints of its run."""
         known = history or self.facts
         scores, stored = known.scores, stored_in(RunDirectory(self.checkpoint.path.parents[1], create=False))
-        if scores.is_migrating:
-            scores = with_stand_ins(scores, known.ancestry, stored, self.run_spec.config.sync_every)
+        scores = with_stand_ins(scores, known.ancestry, stored, self.run_spec.config.sync_every)
         return Catalog(scores, known.ancestry, stored)
 
     def counts_lost_merges(self, tape: Path) -> bool:

@@ -8,9 +8,9 @@ import pytest
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.messages import WeightsId
 from hf_diloco.storage.catalog.catalog import Catalog, StoredWeights, checkpoint_of
-from hf_diloco.storage.catalog.migration import scores_in, with_stand_ins
 from hf_diloco.storage.catalog.scores import Scores, ScriptScore, periodic_score
 from hf_diloco.storage.checkpoint import step_name
+from hf_diloco.storage.migrations.scores import scores_in, with_stand_ins
 from hf_diloco.storage.status_file import KeptModel, ScriptResults, Status
 from hf_diloco.syncer.monitoring.result import kept_model_lines, selection_lines
 from hf_diloco.syncer.status.offers import describe_catalog

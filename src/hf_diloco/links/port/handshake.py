@@ -25,10 +25,9 @@ from hf_diloco.links.port.route import PROXY_VARIABLE, OnSocket, ProxyConfigErro
 from hf_diloco.links.port.stream import closing_on_error
 from hf_diloco.links.port.token import Token
 
-# Covers the handshake and the messages. Raise it when the previous release could not take part in a run. The layout
-# of _GREETING and _ANSWER never changes, so that any two releases can report the mismatch.
-LINK_PROTOCOL = 19
-_RELEASE_OF_PROTOCOL = {1: "hf-diloco 0.1.0", 2: "hf-diloco 0.2.0"}
+# Covers the handshake and the messages. Raise it once in each release that changes them. The layout of _GREETING and
+# _ANSWER never changes, so that any two versions can report the mismatch.
+LINK_PROTOCOL = 20
 # Kinds of connection: a learner's control connection, one of its data streams, and a query about the run.
 CONTROL = b"C"
 DATA = b"D"
@@ -179,7 +178,7 @@ def welcome(sock: socket.socket, secret: str, *, may_speak: bool) -> tuple[bytes
     if protocol != LINK_PROTOCOL:
         other = "a newer hf-diloco" if protocol > LINK_PROTOCOL else "an older hf-diloco"
         raise IncompatiblePeerError(
-            f"it has {_RELEASE_OF_PROTOCOL.get(protocol, other)} (protocol {protocol}), but this syncer "
+            f"it has {other} (protocol {protocol}), but this syncer "
             f"has hf-diloco {__version__} (protocol {LINK_PROTOCOL}). Install the same version on both."
         )
     client_nonce = _receive(sock, _NONCE_BYTES)

@@ -83,7 +83,7 @@ class Scores(Struct, frozen=True, kw_only=True):
         recent: The latest evaluations by scripts.
         stages: The current stage of each metric.
         warnings: What the summary repeats about the scripts.
-        is_migrating: Whether the entries are from an earlier release, and still lack their stand-ins.
+        is_migrating: Whether ``storage/migrations/scores.py`` has yet to give the entries their stand-ins.
     """
 
     entries: tuple[ScriptScore, ...] = ()

@@ -54,9 +54,7 @@ class SpikeWatch:
         ``facts`` describes the checkpoint from which the run resumes, if any.
         """
         if facts:
-            # Releases before 0.11.0 stored the losses without their datasets.
-            datasets = facts.loss_datasets or {who: reader.dataset for who, reader in facts.data.readers.items()}
-            self.detector = SpikeDetector(facts.recent_losses, datasets)
+            self.detector = SpikeDetector(facts.recent_losses, facts.loss_datasets)
         self._incarnation = incarnation
         self._last_rollback = last_rollback(self._directory)
         records = [record for record in read_spikes(self._directory) if facts and not _is_undone(record, ancestry)]

@@ -43,6 +43,8 @@ def scores_in(facts: Mapping[str, Any]) -> Scores:
 
 def with_stand_ins(scores: Scores, ancestry: Ancestry, stored: Sequence[StoredWeights], sync_every: int) -> Scores:
     """Give the best score of each contest its nearest checkpoint, unless that cannot have been written for it."""
+    if not scores.is_migrating:
+        return scores
     best, entries = _best_of(scores), []
     for entry in scores.entries:
         if entry in best and entry.weights and not checkpoint_of(entry.weights, stored):

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from hf_diloco.storage import run_format
 from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
@@ -13,11 +12,11 @@ pytestmark = pytest.mark.fast
 @pytest.mark.parametrize(
     ("version", "stored", "resumed"), [(3, (10, 60), (None, None)), (3, (7, 90), (7, 90)), (4, (10, 60), (10, 60))]
 )
-def test_only_former_default_waits_are_unset(tmp_path, monkeypatch, version, stored, resumed):
-    monkeypatch.setattr(run_format, "RUN_FORMAT", version)
-    (tmp_path / run_format.NAME).write_text(run_format.current_format())
+def test_only_former_default_waits_are_unset(tmp_path, version, stored, resumed):
+    new_settings = {"max_skipped_fraction": None} if version == 4 else {}
+    waits = {"max_grace_seconds": stored[0], "finish_wait_seconds": stored[1]}
     directory = RunDirectory(tmp_path)
-    directory.config.write_text(json.dumps({"max_grace_seconds": stored[0], "finish_wait_seconds": stored[1]}))
+    directory.config.write_text(json.dumps(waits | new_settings))
     settings = directory.settings_of_run({})
     assert (settings["max_grace_seconds"], settings["finish_wait_seconds"]) == resumed
     assert directory.settings_of_run({"max_grace_seconds": 10.0})["max_grace_seconds"] == 10

@@ -1,0 +1,12 @@
+"""Converts what earlier releases have stored, as it is loaded. No other package knows an earlier release or format.
+
+| Module | Converts | Called by |
+|---|---|---|
+| ``checkpoints`` | The metadata of a checkpoint, also in a mirror | ``storage/checkpoint.py`` |
+| ``settings`` | ``config.json``, and the settings in checkpoints and on the tape | ``storage/run_directory.py`` |
+| ``events`` | The lines of the event tape | ``storage/events.py`` |
+| ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
+
+Each of the first three ends with its chain of steps, ordered by format. ``chain`` lists the formats and runs the steps.
+A conversion never writes a file, so reading a run leaves it unchanged. A resumed run stores today's format.
+"""

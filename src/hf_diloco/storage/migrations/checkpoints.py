@@ -1,0 +1,79 @@
+"""Converts the metadata of a coordinator's checkpoint: ``terms`` is its ``RunSpec``, and ``facts`` its ``Facts``.
+
+The checkpoints of other syncer shards have never changed, and neither has the journal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from hf_diloco.storage.migrations.chain import FIRST_FORMAT, Record, Step, migrate
+from hf_diloco.storage.migrations.scores import scores_in
+from hf_diloco.storage.migrations.settings import migrate_settings
+
+
+def migrate_checkpoint(index: Mapping[str, Any]) -> Record:
+    """Return the metadata in the content of a ``checkpoint.json``, as it is written today."""
+    meta = dict(index["meta"])
+    if "terms" not in meta:
+        return meta
+    meta["terms"] = {**meta["terms"], "config": migrate_settings(meta["terms"]["config"])}
+    return migrate(meta, STEPS, index.get("run_format", FIRST_FORMAT))
+
+
+def _convert_first_checkpoints(meta: Record) -> None:
+    """Count tokens by process, and forget the BLAKE2b digests, which ``runs.with_digests`` replaces."""
+    facts = meta["facts"]
+    if facts.pop("learner_checkpoints", None) is None:  # Only the first of the two builds of release 0.1 has this.
+        return
+    for account in facts["accounts"]:
+        _count_by_process(account)
+    for fragment in meta["fragments"]:
+        fragment["digest"] = ""
+
+
+def _count_by_process(account: Record) -> None:
+    last = account["incarnation"]
+    trained = {last: account.pop("tokens")}
+    merged = {last: account.pop("tokens_merged")}
+    if num_before := account.pop("tokens_before"):
+        trained["earlier"] = num_before
+        merged["earlier"] = min(num_before, merged[last])
+        merged[last] -= merged["earlier"]
+    account.update(trained=trained, merged=merged, overwritten={last: account.pop("tokens_overwritten")})
+    for name in [name for name in account if name.startswith("tokens")]:
+        del account[name]
+
+
+def _list_gone_learners(meta: Record) -> None:
+    facts = meta["facts"]
+    if facts.get("gone_learners") is not None:
+        return
+    # An unfinished run without known learners had been rolled back, so its learners had not left.
+    may_have_left = facts["known_learners"] or facts.get("final")
+    absent = {account["learner_id"] for account in facts["accounts"]} - set(facts["known_learners"])
+    facts["gone_learners"] = sorted(absent) if may_have_left else []
+
+
+def _name_datasets_of_losses(meta: Record) -> None:
+    facts = meta["facts"]
+    if "loss_datasets" not in facts:
+        readers = facts.get("data", {}).get("readers", {})
+        facts["loss_datasets"] = {learner_id: reader["dataset"] for learner_id, reader in readers.items()}
+
+
+def _join_scores(meta: Record) -> None:
+    facts = meta["facts"]
+    if "scores" not in facts:
+        facts["scores"] = msgspec.to_builtins(scores_in(facts))
+
+
+STEPS = (
+    Step(1, _convert_first_checkpoints),
+    Step(3, _list_gone_learners),
+    Step(9, _name_datasets_of_losses),
+    Step(12, _join_scores),
+)

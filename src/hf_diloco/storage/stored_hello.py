@@ -1,0 +1,60 @@
+"""What a run stores of its first learner. The ``Hello`` message itself is never stored, so it can change freely."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field, fields
+
+from hf_diloco.core.scalars import plain
+from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.recipe_batch import RecipePosition
+from hf_diloco.protocol.schedule import StepSpec, TrainingSpec
+from hf_diloco.protocol.traits import FrozenTensor, Trait
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredHello:
+    """The fields of ``Hello`` that describe the run. To store another one, repeat it here with a default."""
+
+    incarnation: str
+    library_version: str
+    shapes: tuple[tuple[str, tuple[int, ...]], ...]
+    adapters: tuple[str, ...] = ()
+    stands_for: int = 0
+    constants_digest: str
+    frozen: tuple[FrozenTensor, ...] | None = None
+    weights_digest: str = ""
+    traits: tuple[Trait, ...] = ()
+    total_steps: int | None
+    steps_from_epochs: bool = False
+    num_shards: int | None
+    data: DataSpec | None = None
+    resumed_at: int = 0
+    recipe_position: RecipePosition | None = None
+    training: TrainingSpec | None = None
+    step: StepSpec = field(default_factory=StepSpec)
+
+    @classmethod
+    def of(cls, hello: Hello) -> StoredHello:
+        """Copy the stored fields from a message."""
+        return cls(**{item.name: plain(getattr(hello, item.name)) for item in fields(cls)})
+
+    @property
+    def num_parameters(self) -> int:
+        """See ``Hello.num_parameters``."""
+        return max(self.stands_for, self._num_own_parameters)
+
+    @property
+    def size_factor(self) -> float:
+        """See ``Hello.size_factor``."""
+        return max(self.stands_for / max(self._num_own_parameters, 1), 1.0)
+
+    @property
+    def _num_own_parameters(self) -> int:
+        return sum(math.prod(shape) for _, shape in self.shapes)
+
+    @property
+    def recipe_step(self) -> float:
+        """The step of the recipe at which the run began."""
+        return self.resumed_at if self.recipe_position is None else self.recipe_position.step
