@@ -6,6 +6,7 @@ import shlex
 import socket
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 
@@ -70,6 +71,10 @@ def test_stopped_run_shows_the_resume_command(hf_diloco, run):
     remember_resume_command(run.path, "hf-diloco launch --resume train.py")
     expected = f"To resume the run: cd {shlex.quote(os.getcwd())} && hf-diloco launch --resume train.py\n"
     assert hf_diloco("status", run.path)[2] == expected
+    remember_resume_command(run.path, "hf-diloco launch --resume --env HF_TOKEN=first train.py --hub_token second")
+    command, note = hf_diloco("status", run.path)[2].splitlines()
+    assert command.endswith("""--env HF_TOKEN="${HF_TOKEN:?}" train.py --hub_token "${HUB_TOKEN:?}\"""")
+    assert "--hub_token second" in Path(note.rpartition(" the command in ")[2]).read_text()
 
 
 def test_watch_exits_when_the_run_ends(run, capsys, monkeypatch):

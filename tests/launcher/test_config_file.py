@@ -186,11 +186,12 @@ def test_epochs_variable_overrides_total_steps_in_config_file(write, monkeypatch
         for option in dataclasses.fields(JobOptions)
         for limit, excess in (("min", -1), ("max", 1))
         if limit in option.metadata
-    ],
+    ]
+    + [("metrics_port", 0), ("metrics_port", 65536)],
 )
 def test_limits_of_flags_apply_to_config_file(write, name, value):
     path = write(json.dumps({"diloco_config": {"num_learners": 1, name: value}}))
-    with pytest.raises(ConfigError, match=f"{name}={value}"):
+    with pytest.raises(ConfigError, match=f"{name}=.*{value}"):
         Run("train.py", accelerate_config=path)
 
 

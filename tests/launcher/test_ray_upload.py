@@ -1,5 +1,6 @@
 """Tests for the selection of files that the Ray backend uploads."""
 
+import json
 import os
 import shutil
 
@@ -44,6 +45,18 @@ def test_secrets_of_other_runs_are_not_uploaded(tmp_path):
         (root / name).write_text(text)
         (root / name).chmod(0o644)
     assert uploaded(root, root / "exp/b") == set(kept)
+
+
+def test_credentials_of_other_tools_are_not_uploaded(tmp_path):
+    key = "-----BEGIN {0}PRIVATE KEY-----\nmadeUp\n-----END {0}PRIVATE KEY-----\n"
+    private = dict.fromkeys([".env", "app/.env.local", "prod.env", ".netrc", ".aws/credentials"], "")
+    private |= {".cache/huggingface/token": "", "hub.txt": "hf_" + "a" * 34, "deploy": key.format("OPENSSH ")}
+    private["account.json"] = json.dumps({"private_key": key.format("")})
+    kept = {"env.py": "", "env/maze.py": "", "environment.yaml": "", "check.py": "'-----BEGIN PRIVATE KEY-----' in x"}
+    for name, text in (private | kept).items():
+        (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
+        (tmp_path / name).write_text(text)
+    assert uploaded(tmp_path, tmp_path / "run") == set(kept)
 
 
 def test_symlink_cycle_is_excluded(tmp_path):

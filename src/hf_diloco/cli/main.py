@@ -24,7 +24,8 @@ def main() -> None:
     except DiLoCoError as error:
         from rich.console import Console
 
-        Console(stderr=True).print(f"Error: {error}", style="bold red", markup=False, highlight=False, soft_wrap=True)
+        console = Console(stderr=True, markup=False, emoji=False, highlight=False, soft_wrap=True)
+        console.print(f"Error: {error}", style="bold red")
         sys.exit(2 if isinstance(error, ConfigError) else 1)
     except BrokenPipeError:  # the reader has exited, as with `| head`; discard the remaining output
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -100,7 +100,7 @@ ShutdownSeconds = Annotated[float, job_option("shutdown_seconds")]
 RunDir = Annotated[Path | None, job_option("run_dir")]
 Advertise = Annotated[str | None, job_option("advertise")]
 ReportTo = Annotated[str | None, job_option("report_to")]
-MetricsPort = Annotated[int | None, job_option("metrics_port")]
+MetricsPort = Annotated[str | None, job_option("metrics_port")]
 
 
 def read_job_file(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 
 from hf_diloco.config import split_address
+from hf_diloco.core.masking import masked_command
 from hf_diloco.launcher.commands import shard_arguments
 from hf_diloco.launcher.epochs import epochs_option, stored_epochs
 from hf_diloco.launcher.learner import as_variables
@@ -23,13 +24,13 @@ TOKEN_COPY = "hf-diloco-token"
 
 
 def join_command(address: str, token_file: str, arguments: Sequence[str] = ("train.py",)) -> str:
-    """Return a shell-quoted `hf-diloco join` command."""
-    return shlex.join(["hf-diloco", "join", address, "--token-file", token_file, *arguments])
+    """Return a shell-quoted `hf-diloco join` command, without the secrets in its arguments."""
+    return masked_command(["hf-diloco", "join", address, "--token-file", token_file, *arguments])
 
 
 def own_command() -> str:
-    """Return the shell-quoted `hf-diloco` command that started this process."""
-    return shlex.join(["hf-diloco", *sys.argv[1:]])
+    """Return the shell-quoted `hf-diloco` command that started this process, without its secrets."""
+    return masked_command(["hf-diloco", *sys.argv[1:]])
 
 
 def join_instructions(address: str, directory: RunDirectory, num_syncer_shards: int = 1, **factories: str) -> str:

@@ -19,7 +19,6 @@ NAMES = {
     "link_timeout_seconds": ("heartbeat_timeout_seconds", "link_timeout_seconds"),
     "shutdown_seconds": ("shutdown_seconds", "grace_seconds"),
 }
-_MAX_PORT = 65535
 
 
 def _option(metavar: str, text: str, *, default: Any = None, shown: str | bool = False, **limits: int) -> Any:
@@ -84,8 +83,10 @@ class JobOptions:
     report_to: str | None = _option(
         "NAME,...", "Log run-level metrics to Accelerate trackers, such as tensorboard, wandb or mlflow."
     )
-    metrics_port: int | None = _option(
-        "PORT", "Serve Prometheus metrics on this port of the syncer's host.", min=1, max=_MAX_PORT
+    metrics_port: str | None = _option(
+        "[HOST:]PORT",
+        "Serve Prometheus metrics on this port of 127.0.0.1. They have no authentication, so other machines reach them "
+        "only if you name a host, as in 0.0.0.0:9400.",
     )
 
     def __post_init__(self) -> None:
@@ -95,8 +96,8 @@ class JobOptions:
             raise ConfigError(Setting("shutdown_seconds", seconds), " must be a finite number of at least 0.")
         if self.epochs is not None and (not isinstance(self.epochs, int | float) or not 0 < self.epochs < math.inf):
             raise ConfigError(f"--epochs {self.epochs!r} must be a finite number above 0.")
-        if isinstance(self.metrics_port, int) and not 1 <= self.metrics_port <= _MAX_PORT:
-            raise ConfigError(Setting("metrics_port", self.metrics_port), f" must be between 1 and {_MAX_PORT}.")
+        if self.metrics_port is not None:
+            metrics_address(self.metrics_port)
         if self.listen is not None:
             split_address(self.listen, name="--listen", any_port=True)
 
@@ -105,3 +106,9 @@ class JobOptions:
         """Take each option from ``given`` unless it is ``None`` there, and otherwise from ``defaults``."""
         values = {one.name: defaults[one.name] for one in fields(cls) if one.name in defaults}
         return cls(**values | {name: value for name, value in given.items() if value is not None})
+
+
+def metrics_address(metrics_port: int | str) -> tuple[str, int]:
+    """Return the host and the port that serve the metrics. Raise `ConfigError` if the value is invalid."""
+    text = str(metrics_port)
+    return split_address(text if ":" in text else f"127.0.0.1:{text}", name="metrics_port")

@@ -105,7 +105,7 @@ class Run:
         listen: str | None = None,
         advertise: str | None = None,
         report_to: str | None = None,
-        metrics_port: int | None = None,
+        metrics_port: int | str | None = None,
         transport: str | None = None,
     ) -> None:
         require_linux("`Run`")

@@ -8,6 +8,8 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from hf_diloco.core.masking import masked_command
+
 NAME = "resume-command"
 _ROLLBACK_OPTIONS = ("--rollback-to", "--go-back-to")
 # The last two are arguments of a script, whose length has to match that of the run.
@@ -23,12 +25,31 @@ def remember_resume_command(run_dir: Path, command: str) -> None:
 
 def launch_arguments(run_dir: Path) -> list[str]:
     """Return the arguments of the stored command, if there is one and it was run in the current directory."""
-    try:
-        words = shlex.split(os.fsdecode((run_dir / NAME).read_bytes()))
-        prefix = ["cd", os.getcwd(), "&&", "hf-diloco"]
-    except (OSError, ValueError):
-        return []
-    return words[len(prefix) :] if words[: len(prefix)] == prefix else []
+    directory, command = _stored_command(run_dir)
+    with contextlib.suppress(OSError):  # the current directory was deleted
+        return command[1:] if directory == os.getcwd() else []
+    return []
+
+
+def resume_advice(run_dir: Path, command: Sequence[str] = ()) -> str:
+    """Tell the user how to resume a run with ``command``, or else with the stored one. Without either, return ""."""
+    directory, stored = _stored_command(run_dir)
+    if not (words := command or stored):
+        return ""
+    shown = masked_command(words)
+    advice = f"To resume the run: {shown if command else f'cd {shlex.quote(directory)} && {shown}'}"
+    if stored and shown != shlex.join(words):
+        advice += f"\nSet the variables that stand for its secrets, or use the command in {run_dir / NAME}"
+    return advice
+
+
+def _stored_command(run_dir: Path) -> tuple[str, list[str]]:
+    """Return the working directory and the words of the stored command. Both are empty if it cannot be read."""
+    with contextlib.suppress(OSError, ValueError):
+        match shlex.split(os.fsdecode((run_dir / NAME).read_bytes())):
+            case ["cd", directory, "&&", *command]:
+                return directory, command
+    return "", []
 
 
 class RunCommands:
@@ -61,11 +82,11 @@ class RunCommands:
             options = _with_value(options, _LENGTH_OPTIONS, str(total_steps))
             if "--total-steps" not in options:
                 added += ["--total-steps", str(total_steps)]
-        return shlex.join(["hf-diloco", self._name, *added, *options])
+        return masked_command(["hf-diloco", self._name, *added, *options])
 
     def roll_back(self, outer_step: int, *, is_repeated: bool = False) -> str:
         """Return the command that continues from a checkpoint, even if the last rollback went to the same one."""
-        command = shlex.join(["hf-diloco", self._name, "--rollback-to", str(outer_step), *self._options])
+        command = masked_command(["hf-diloco", self._name, "--rollback-to", str(outer_step), *self._options])
         reset = shlex.join(["hf-diloco", "reset", "last-rollback", str(self.run_dir)])
         return f"{reset} && {command}" if is_repeated else command
 

@@ -90,9 +90,15 @@ def test_run_with_a_recipe_shows_one_step_count():
         assert text.count("step") == 1
 
 
-def test_command_is_not_broken_across_lines():
-    command = f"`hf-diloco evict /{'long/' * 80} 1`"
+@pytest.mark.parametrize("path", [f"/{'long/' * 80}", f"'the `{'long name ' * 14}run`'"], ids=["long", "backticks"])
+def test_command_is_not_broken_across_lines(path):
+    command = f"`hf-diloco evict {path} 1`"
     assert f"    {command}" in plain_lines({**STATUS, "wait_notes": [f"To go on, run {command}"]})
+
+
+def test_table_keeps_a_command_on_one_line():
+    command = "`hf-diloco evict runs/a 1`"
+    assert command in rendered({**STATUS, "wait_notes": [f"{'Wait. ' * 14}Or run {command}"]}, 100)
 
 
 def test_missing_quorum_is_shown():

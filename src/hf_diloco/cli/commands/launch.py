@@ -14,13 +14,14 @@ from rich.console import Console
 from hf_diloco.cli import options
 from hf_diloco.cli.commands.join import Attach, attach_argument
 from hf_diloco.cli.signals import on_stop_signal
+from hf_diloco.core.masking import is_secret_value
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.config_file import job_defaults
 from hf_diloco.launcher.ray.backend import RayBackend
 from hf_diloco.launcher.run import Run
 from hf_diloco.launcher.worker import DEFAULT_MAX_RESTARTS
 from hf_diloco.processes.target import NOT_ATTACHABLE
-from hf_diloco.storage.resume_command import remember_resume_command
+from hf_diloco.storage.resume_command import remember_resume_command, resume_advice
 from hf_diloco.syncer.monitoring.display import Display
 from hf_diloco.syncer.monitoring.formatting import shorter
 
@@ -139,8 +140,8 @@ def launch(
         added = [] if resume else ["--resume"]
         added += [] if "run_dir" in specified else ["--run-dir", str(shorter(run.run_dir))]
         argv = [*added, *sys.argv[sys.argv.index("launch") + 1 :]] if "launch" in sys.argv else added
-        resume_command = shlex.join(["hf-diloco", "launch", *argv])
-        remember_resume_command(run.run_dir, resume_command)
+        resume_command = ["hf-diloco", "launch", *argv]
+        remember_resume_command(run.run_dir, shlex.join(resume_command))
         result = run.wait()
         is_refused = not result.finished and NOT_ATTACHABLE in result.failed_learners.values()
         status = run.status()
@@ -151,7 +152,7 @@ def launch(
         elif result.resumable:
             has_failures = result.failed_syncers or result.failed_learners
             advice = "Fix the cause of the failure first. " if has_failures else ""
-            display.message(f"{advice}To resume the run: {resume_command}")
+            display.message(advice + resume_advice(shorter(run.run_dir), resume_command))
     if not result.ok:
         raise typer.Exit(NOT_ATTACHABLE if is_refused else 1)
 
@@ -159,5 +160,6 @@ def launch(
 def _parse_variable(assignment: str) -> tuple[str, str]:
     name, equals, value = assignment.partition("=")
     if not name or not (equals or name in os.environ):
-        raise ConfigError(f"--env {assignment!r} must be NAME=VALUE or the name of a variable that is set.")
+        shown = "..." if is_secret_value(name) else name + equals  # the value may be a secret
+        raise ConfigError(f"--env {shown!r} must be NAME=VALUE or the name of a variable that is set.")
     return name, value if equals else os.environ[name]

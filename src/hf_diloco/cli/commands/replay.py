@@ -81,7 +81,7 @@ def replay(
     launchers = plan_launchers(max(recording.processes) + 1, accelerate_config or [], None, names_of_gpus())
     if any(launcher.num_processes > 1 for launcher in launchers):
         raise ConfigError("Replay supports one process per learner. Set num_processes to 1 in --accelerate-config.")
-    console = Console(highlight=False, soft_wrap=True)
+    console = Console(highlight=False, soft_wrap=True, markup=False, emoji=False)
     directory = RunDirectory(run_dir or new_run_dir())
     if directory.has_run:
         raise ConfigError(f"{directory.path} already holds a run. To keep its model, choose another --run-dir.")
@@ -163,7 +163,7 @@ class _Learners:
         """Wait for the learners' scripts to exit after training has finished."""
         for child in self._children.values():
             while not child.wait(_KILL_SECONDS):
-                console.print(f"{child.name} is still running its script. See {child.log}", markup=False)
+                console.print(f"{child.name} is still running its script. See {child.log}")
 
     def close(self) -> None:
         for learner_id in self._children:

@@ -32,7 +32,7 @@ from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_di
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.epochs import store_epochs
 from hf_diloco.launcher.instructions import advertised_address, join_instructions, own_command
-from hf_diloco.launcher.job_options import JobOptions
+from hf_diloco.launcher.job_options import JobOptions, metrics_address
 from hf_diloco.launcher.outcome import RunResult, caveats, cleanup_advice, progress_lines
 from hf_diloco.links.port.starting import StartingPort
 from hf_diloco.links.port.tls import is_loopback
@@ -99,7 +99,7 @@ def syncer(
     --mirror, the command also resumes the run on another host.
     """
     host, port = parse_listen(listen)
-    JobOptions(epochs=run_epochs)  # validates it
+    JobOptions(epochs=run_epochs, metrics_port=metrics_port)  # validates them
     if advertise:
         advertised_address(advertise, port)
     directory = RunDirectory(run_dir)
@@ -129,7 +129,7 @@ def syncer(
                     style="yellow",
                 )
             if metrics_port:
-                serve(host, metrics_port, directory.load_status)
+                serve(*metrics_address(metrics_port), directory.load_status)
             tracking = Tracking(report_to, directory.path) if report_to else None
 
             from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds

@@ -24,11 +24,12 @@ class RayBackend(RayOptions):
 
     If you have called `ray.init()`, the run uses that connection and its runtime environment.
 
-    Run directories and auth tokens are not uploaded. Learners receive the run's token over Ray's own connections, and
-    the variables that start with `HF_DILOCO_`, except those for threads and kernels. When the run ends, files that the
-    script wrote to relative paths are copied back from the nodes that are still up, except for checkpoints. Files that
-    they would overwrite are moved to `RUN_DIR/replaced`. A syncer shard survives the loss of its node only if the run
-    directory is on shared storage.
+    Run directories, tokens, private keys and files of credentials, such as `.env`, `.netrc` and `.aws`, are not
+    uploaded. Learners receive the run's token over Ray's own connections, as well as `env` and the variables that start
+    with `HF_DILOCO_`, except those for threads and kernels. When the run ends, files that the script wrote to relative
+    paths are copied back from the nodes that are still up, except for checkpoints. Files that they would overwrite are
+    moved to `RUN_DIR/replaced`. A syncer shard survives the loss of its node only if the run directory is on shared
+    storage.
 
     Args:
         address: The cluster's `host:port`. Defaults to `RAY_ADDRESS`, or the cluster that this node belongs to.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import html
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,8 @@ from hf_diloco.syncer.status.offers import script_results
 from hf_diloco.syncer.status.scores import describe_kept, describe_score
 
 _EVALUATION_HEADING = "\n## Evaluation\n"
+# Emphasis, code, links, tables, the Hub's formulas and bare URLs. An underscore within a word has no meaning.
+_MARKDOWN = re.compile(r"[][\\`*~|$#]|(?<![^\W_])_|_(?![^\W_])|:(?=//)|(?<=www)\.")
 
 
 def run_facts(
@@ -97,11 +100,9 @@ def add_evaluation(model_dir: Path, catalog: Catalog, saved_loss: float | None =
     lines = [] if saved_loss is None else [f"- held-out loss of this model: {saved_loss:.4f}\n"]
     if results.latest is not None:
         label = "last evaluation" if results.latest.model == "final" else "last evaluation, of an earlier model"
-        lines.append(f"- {label}: {html.escape(describe_score(results.latest))}\n")
+        lines.append(f"- {label}: {_as_text(describe_score(results.latest))}\n")
     if results.best and results.selected[0].model != "final":
-        lines.append(
-            f"- best checkpoint, which is not stored here: {html.escape(describe_score(results.selected[0]))}\n"
-        )
+        lines.append(f"- best checkpoint, which is not stored here: {_as_text(describe_score(results.selected[0]))}\n")
     _write_evaluation(model_dir, lines)
 
 
@@ -112,7 +113,7 @@ def add_selection(model_dir: Path, status: Status, checkpoint_step: int, digest:
         kept = status.kept_models.get(score.stage)
         if kept is not None and (kept.checkpoint_step, kept.digest) == (checkpoint_step, digest):
             lines += [
-                f"- best evaluation: {html.escape(describe_score(score))}\n",
+                f"- best evaluation: {_as_text(describe_score(score))}\n",
                 f"- stored here: {describe_kept(kept)}\n",
             ]
     _write_evaluation(model_dir, lines)
@@ -130,6 +131,11 @@ def _write_evaluation(model_dir: Path, lines: Sequence[str]) -> None:
         temporary.replace(card)
 
 
+def _as_text(text: str) -> str:
+    """Escape a name that the user has chosen, so that Markdown shows it as it is, on one line."""
+    return html.escape(_MARKDOWN.sub(r"\\\g<0>", " ".join(text.split())), quote=False)
+
+
 def _shares(counts: Mapping[str, int]) -> str:
     """Name the formats that were used and, if there were several, the share of each."""
     names = sorted(counts, key=lambda name: -counts[name])
@@ -145,12 +151,13 @@ def model_card(kind: str, notes: ModelNotes, facts: Mapping[str, Any], library: 
     if notes.base_model:
         lines += [f"base_model: {json.dumps(notes.base_model)}"]
         facts = {**facts, "base model": notes.base_model}
-    lines += ["tags:", "- diloco", "- hf-diloco", "---", "", f"# {kind}, trained with hf-diloco", ""]
+    lines += ["tags:", "- diloco", "- hf-diloco", "---", "", f"# {_as_text(kind)}, trained with hf-diloco", ""]
     lines += [
         f"This {'adapter' if is_adapter else 'model'} was trained with "
         "[Decoupled DiLoCo](https://arxiv.org/abs/2604.21428). Learners trained independently, and a syncer merged "
         "their updates into the global parameters, which are stored here in fp32."
     ]
     if facts:
-        lines += ["", "## Training procedure", "", *(f"- {label}: {value}" for label, value in facts.items())]
+        lines += ["", "## Training procedure", ""]
+        lines += [f"- {label}: {_as_text(str(value))}" for label, value in facts.items()]
     return "\n".join(lines) + "\n"

@@ -39,6 +39,7 @@ from hf_diloco.syncer.monitoring.formatting import (
     wait_lines,
     waste_lines,
     word,
+    wrap_lines,
 )
 from hf_diloco.syncer.monitoring.periodic import PeriodicStatus
 
@@ -159,7 +160,7 @@ def render(status: StatusLike, footer: str = "") -> ConsoleRenderable:
     else:
         lines.append(_NO_LEARNERS_HINT)
     below = _render_learners(status) if status.learners else []
-    below += [Text(line, "yellow") for line in (*wait_lines(status), *waste_lines(status))]
+    below += [Text(line, "yellow") for line in wrap_lines([*wait_lines(status), *waste_lines(status)], _WIDTH)]
     below += [Text(line, "red") for line in (spike_line(status), stall_line(status)) if line]
     if footer and status.state not in OVER:
         below.append(Text(footer, "dim"))

@@ -69,12 +69,11 @@ def _below_headline(status: Status, details: Iterable[str]) -> list[str]:
     ]
 
 
-def wrap_lines(lines: Iterable[str]) -> list[str]:
+def wrap_lines(lines: Iterable[str], width: int = _MAX_COLUMNS) -> list[str]:
     """Break long lines, and indent their continuations. A command in backticks stays whole, so it can be pasted."""
-    wrapper = textwrap.TextWrapper(
-        _MAX_COLUMNS, subsequent_indent="    ", break_on_hyphens=False, break_long_words=False
-    )
-    protected = (re.sub("`[^`]*`", lambda command: command[0].replace(" ", "\0"), line) for line in lines)
+    wrapper = textwrap.TextWrapper(width, subsequent_indent="    ", break_on_hyphens=False, break_long_words=False)
+    # A path may contain backticks too, so only the last one of a line is known to end a command.
+    protected = (re.sub("`.*`", lambda command: command[0].replace(" ", "\0"), line) for line in lines)
     return [part.replace("\0", " ") for line in protected for part in wrapper.wrap(line)]
 
 
@@ -351,8 +350,9 @@ def tokens(learner: LearnerStatus) -> str:
 
 
 def shorter(path: Path) -> Path:
-    """Return the relative or absolute form of a path, whichever is shorter."""
-    return Path(min(os.path.relpath(path), str(path.absolute()), key=len))
+    """Return the relative or absolute form of a path, whichever is shorter and cannot be mistaken for an option."""
+    forms = os.path.relpath(path), str(path.absolute())
+    return Path(min(forms, key=lambda form: (form.startswith("-"), len(form))))
 
 
 def number(value: object) -> float | None:

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from hf_diloco.errors import ConfigError, DiLoCoError
-from hf_diloco.storage import resume_command, status_file
+from hf_diloco.storage import status_file
+from hf_diloco.storage.resume_command import resume_advice
 from hf_diloco.storage.run_format import check_format
 from hf_diloco.storage.status_file import Status, as_status
 from hf_diloco.syncer.monitoring.formatting import plain_lines
@@ -76,8 +77,8 @@ def _resume_hint(run_dir: Path, status: Status) -> str:
         silence = f"The syncer last reported {time.time() - status.written_at:,.0f} s ago. "
     if status.state == status_file.SILENT and status.is_local:
         return f"{silence}It is still running, as process {status.pid}."
-    with contextlib.suppress(OSError):
-        return f"{silence}To resume the run: {(run_dir / resume_command.NAME).read_text('utf-8', errors='replace')}"
+    if advice := resume_advice(run_dir):
+        return silence + advice.encode(errors="replace").decode()  # a path may have bytes that cannot be printed
     option = f"--run-dir {shlex.quote(str(run_dir))}"
     return (
         f"{silence}To resume, run `hf-diloco launch --resume {option}` with the same options and script. If you "
