@@ -28,6 +28,7 @@ from hf_diloco.tools.report.page import short
 NUM_STEPS = 120
 BY_EPOCHS = RELEASES[2:]  # their number of steps depends on the learners' speeds
 NUM_STREAM_STEPS = 256
+NUM_EXAMPLES_PER_INTERVAL = 8 * 4 * 2  # steps, examples and learners
 FORMATS = {
     "b697e99": 1,
     "2546aff": 1,
@@ -73,10 +74,6 @@ def backed_up_files(run):
 
 def checksum_of_weights(directory):
     return hashlib.sha256((directory / "model.safetensors").read_bytes()).hexdigest()
-
-
-def last_durable_step(release, saved, merges):
-    return merges[-1].version.outer_step if merges and release != WITHOUT_JOURNAL else saved.facts.outer_step
 
 
 def resume_case(release, kind):
@@ -145,7 +142,7 @@ def test_killed_run_exports_the_merges_in_its_journal(hf_diloco, tmp_path, relea
     assert hf_diloco("report", run.path, "--out", tmp_path / "report.html")[0] == 0
     code, out, error = hf_diloco("export", run.path, tmp_path / "exported")
     assert (code, "lacks the last" in error) == (0, release == WITHOUT_JOURNAL)
-    assert f"at step {last_durable_step(release, saved, merges)} " in out
+    assert f"at step {saved.facts.outer_step if release == WITHOUT_JOURNAL else merges[-1].version.outer_step} " in out
     assert checksum_of_weights(tmp_path / "exported") == EXPORTS[f"{release}/{kind}"]
     assert contents(run.path) == original
 
@@ -163,6 +160,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     num_lost = len(merges) if release == WITHOUT_JOURNAL else 0
     for merge in merges[num_lost:]:
         digests[merge.fragment_index] = merge.digest
+    last_step = max(version.outer_step for version in [*saved.versions, *(one.version for one in merges[num_lost:])])
 
     command = [sys.executable, "-m", "hf_diloco.cli.main", "launch", "--resume", "--num-learners", 2]
     command += ["--syncer-shards", 2] if saved.run_spec.config.syncer_shards == 2 else []
@@ -175,7 +173,7 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
     (recovered,) = (
         event for event in read_events(run.tape, saved.facts.tape_bytes) if isinstance(event, events.Recovered)
     )
-    assert (recovered.outer_step, recovered.merges_lost) == (last_durable_step(release, saved, merges), num_lost)
+    assert (recovered.outer_step, recovered.merges_lost) == (last_step, num_lost)
     assert [fragment.digest for fragment in recovered.fragments] == digests
     after = run.load_status()
     assert (after.state, after.outer_step) == ("finished", after.total_steps)
@@ -190,7 +188,10 @@ def test_interrupted_run_resumes(tmp_path, release, kind):
             # These steps take milliseconds, so a busy syncer stops the learners late. Forgetting the stored position
             # would add a third.
             assert NUM_STREAM_STEPS - 2 <= after.coverage[0].num_trained / 4 <= 1.15 * NUM_STREAM_STEPS
-        assert [(one.dataset, one.num_repeated) for one in after.coverage] == [(before.coverage[0].dataset, 0)]
+        (coverage,) = after.coverage
+        assert coverage.dataset == before.coverage[0].dataset
+        # After a kill, the steps that only some fragments have merged are trained again.
+        assert coverage.num_repeated <= (NUM_EXAMPLES_PER_INTERVAL if kind == "stream-killed" else 0)
     elif release in BY_EPOCHS and not kind.startswith("steps"):
         assert [(one.num_trained, one.num_unread) for one in after.coverage] == [(1024, 0)]
     else:
