@@ -166,7 +166,7 @@ class Identity:
 
         used = list(itertools.takewhile(lambda slot: slot.path("command").exists(), slots(0)))
         for slot in sorted(used, key=distance):
-            # Releases up to 0.10.0 did not record the devices.
+            # The devices may be unknown.
             if not is_evicted(slot) or slot.read("devices") in (None, self._devices):
                 yield slot
         yield from slots(len(used))
@@ -212,7 +212,7 @@ class Identity:
 
 
 def default_state_dir(run_id: str, secret: str) -> Path:
-    """Return the state directory of a run. A directory that an earlier release named after the token is renamed."""
+    """Return the state directory of a run. One that is named after the token, for lack of an id, is renamed."""
     by_token = Path("runs", f"joined-{hashlib.sha256(secret.encode()).hexdigest()[:8]}")
     path = Path("runs", f"joined-{run_id[:8]}") if run_id else by_token
     # This fails if there is no such directory, or if the new one is already in use.

@@ -20,7 +20,7 @@ class Fork(NamedTuple):
     run_id: str  # of the run that wrote the checkpoint
     outer_step: int  # of the checkpoint
     incarnation: int  # of the first syncer after the fork; all earlier syncers have lower numbers
-    tokens_merged: int | None = None  # in the checkpoint; None if a release before 0.5.0 made the fork
+    tokens_merged: int | None = None  # in the checkpoint; None if unknown
     tokens_undone: int = 0  # merged after the checkpoint, and discarded by a rollback
 
 

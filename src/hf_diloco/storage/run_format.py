@@ -16,17 +16,15 @@ from hf_diloco.errors import DiLoCoError, UnsupportedError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.files import building, link_or_copy
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT
+from hf_diloco.storage.migrations.directory import MARKERS
 
 RUN_FORMAT = 14  # Raise it once in each release that changes a stored record.
 NAME = "format.json"
-# Format 3 marked two operations with a file that holds a number. Their base checkpoints have replaced both.
-PENDING_ROLLBACK = "pending-rollback"  # the target step of an interrupted rollback
-RESTORED = "restored"  # the generation of the mirror that the run was restored from
 _BACKED_UP = (
     "checkpoints", "joint", "hourly", "fallback", "journal", "model", "tape", "tape.jsonl", "config.json", NAME,
-    "status.json", "faults.jsonl", PENDING_ROLLBACK, "rollback.json", "run-id", "epochs", "learner_ids.json",
-    "shard.json", "evicted", RESTORED, "mirror.json", "quarantine.jsonl", "evaluated", "held-fragments",
-    "clock.json", "spike.json", "before-spike", "possible-learners",
+    "status.json", "faults.jsonl", "rollback.json", "run-id", "epochs", "learner_ids.json",
+    "shard.json", "evicted", "mirror.json", "quarantine.jsonl", "evaluated", "held-fragments",
+    "clock.json", "spike.json", "before-spike", "possible-learners", *MARKERS,
 )  # fmt: skip
 
 
@@ -79,11 +77,3 @@ def back_up(run_dir: Path, backup: Path) -> None:
                     shutil.copytree(path, target, copy_function=copy)
                 else:
                     copy(path, target)
-
-
-def read_marker(path: Path) -> int | None:
-    """Return the number in a marker file of format 3, or ``None`` if there is no such file."""
-    try:
-        return int(path.read_bytes()) if path.exists() else None
-    except (OSError, ValueError) as error:
-        raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and repeat the last command.") from error

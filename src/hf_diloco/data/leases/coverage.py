@@ -18,7 +18,7 @@ class SourceCoverage:
     Attributes:
         name: The directory that its files have in common.
         num_files: Number of its files on the learner that joined last. It is 0 for a source that was dropped.
-        num_trained: Number of its examples that were trained on. None if release 0.4.0 started the run.
+        num_trained: Number of its examples that were trained on. None if they were not counted from the start.
         num_passes: Number of passes over the source that have begun.
         num_complete_passes: Number of passes of which every example has been trained on or skipped.
         num_ahead: Number of trained examples that belong to a later pass than the first incomplete one.

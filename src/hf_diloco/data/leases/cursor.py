@@ -123,9 +123,7 @@ class DataCursor:
 
     def link_up(self) -> None:
         """Reset the request state after connecting, since messages may have been lost or the syncer restarted."""
-        if self._request is not None:  # other faults happen again if they were lost
-            self._faults += [fault for fault in self._request.faults if fault.kind == "row"]
-        self._request = None
+        self._request = None  # Its faults happen again if they were lost.
         self._must_request = True
         self._num_sent = self._num_confirmed = self._first_record
         self._num_ends_sent = self._num_bad_received = 0

@@ -112,7 +112,6 @@ class FilePositions(PositionMap):
 
     def _source_coverage(self) -> Iterator[SourceCoverage]:
         catalog, trained = self._catalog, self.data.trained
-        # Release 0.4.0 did not count by source.
         is_counted = sum(one.num_trained for one in catalog.components) == self.data.num_trained
         epochs = catalog.current_epochs(trained)
         for number, component in enumerate(catalog.components):

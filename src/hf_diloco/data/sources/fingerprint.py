@@ -22,10 +22,10 @@ NUM_SAMPLES = 32
 
 
 class Fingerprints(NamedTuple):
-    """The fingerprint of a dataset in the current format and in the format used by earlier releases."""
+    """The two fingerprints by which a run may know a dataset."""
 
     current: str
-    alias: str  # computed with unrounded Python floats, as in earlier builds; empty if equal to `current`
+    alias: str  # computed with unrounded Python floats; empty if equal to `current`
 
 
 class TableProbe(NamedTuple):

@@ -27,8 +27,8 @@ def state_of(generator: Any) -> Any:
         return generator.getstate()
     if isinstance(generator, torch.Generator):
         return generator.get_state().numpy().tobytes()
-    is_legacy = isinstance(generator, np.random.RandomState)
-    state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
+    is_random_state = isinstance(generator, np.random.RandomState)
+    state = generator.get_state(legacy=False) if is_random_state else generator.bit_generator.state
     return json.dumps(state, default=lambda array: array.tolist())
 
 

@@ -261,7 +261,7 @@ class AttachedLoop:
             except LearnerRefusedError:
                 if not frozen:
                     raise
-                self.training = start()  # releases before 0.4.0 started runs without the frozen parameters
+                self.training = start()  # The run may have begun without the frozen parameters.
         self._checkpoints.protect(self._accelerator, self.training.member)
         atexit.register(self._at_exit)
         self.training.contract.check_start()

@@ -13,6 +13,7 @@ from transformers import Trainer, TrainingArguments
 from hf_diloco.data.sources.fingerprint import digest_of, table_fingerprint
 from hf_diloco.data.sources.probe import probe_stream
 from hf_diloco.protocol.messages import Score, ScriptEvaluated
+from hf_diloco.storage.migrations.learner_checkpoints import is_comparable
 
 
 class EvaluationStage(NamedTuple):
@@ -27,9 +28,8 @@ class EvaluationStage(NamedTuple):
     def of(cls, trainer: Trainer, run_key: str) -> EvaluationStage:
         """Describe a Trainer's evaluations. This reads a few examples of its evaluation sets."""
         args = trainer.args
-        return cls(
-            metric_name(args), bool(args.greater_is_better), _fingerprint(trainer.eval_dataset), _length(run_key)
-        )
+        run_length = run_key.rpartition("/")[2]
+        return cls(metric_name(args), bool(args.greater_is_better), _fingerprint(trainer.eval_dataset), run_length)
 
     @property
     def name(self) -> str:
@@ -45,21 +45,12 @@ class EvaluationStage(NamedTuple):
         """Return whether the score of a checkpoint belongs to this stage."""
         if score.stage:
             return score.stage == self.name
-        # Releases before 0.12.0 stored no stage.
-        if (score.metric, score.greater_is_better) != (self.metric, self.greater_is_better):
-            return False
-        if self.eval_data and position.get("eval_data"):
-            return bool(position["eval_data"] == self.eval_data)
-        return _length(position.get("run_key", "")) == self.run_length
+        return is_comparable(score, position, self.metric, self.greater_is_better, self.eval_data, self.run_length)
 
 
 def metric_name(args: TrainingArguments) -> str:
     """Return the metric by which Trainer selects its best model, or an empty string if it selects none."""
     return (args.metric_for_best_model or "").removeprefix("eval_")
-
-
-def _length(run_key: str) -> str:
-    return run_key.rpartition("/")[2]
 
 
 def _fingerprint(eval_dataset: Any) -> str:

@@ -43,7 +43,7 @@ class Score(NamedTuple):
         greater_is_better: Whether the script maximizes that metric.
         checkpoint: The path of the model on the learner's machine, if the script keeps the model as its best one.
         stage: Identifies the metric and the evaluation set. Only scores of the same stage can be compared.
-        weights: The weights that were evaluated. Releases before 0.12.0 recorded neither these nor the stage.
+        weights: The weights that were evaluated.
         accuracy: The script's metric of that name, if it has one.
         stops_training: Whether a callback has ended the training in response, as in early stopping.
     """

@@ -163,7 +163,7 @@ class Catalog:
         waiting = [entry for entry in better if self._is_waiting(entry.weights)]
         lost = [entry for entry in better if entry not in waiting][:1]
         saved = [entry for entry in ranking if entry.checkpoint]
-        # Only its script can have a model from before the run, or one from a release before 0.12.0.
+        # Only its script can have a model whose weights are unknown, such as one from before the run.
         foreign = [entry for entry in lost if entry in saved and entry.weights is None]
         best = next(iter([*foreign, *kept, *saved]), None)
         if best is not None:

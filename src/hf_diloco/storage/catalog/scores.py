@@ -61,7 +61,7 @@ class ScriptScore(Struct, frozen=True, kw_only=True):
 def periodic_score(
     outer_step: int, loss: float, score: float, digests: Sequence[str], stage: str, weights: WeightsId | None
 ) -> ScriptScore:
-    """Describe an evaluation for ``--eval-every``. Releases before 0.12.0 recorded no weights."""
+    """Describe an evaluation for ``--eval-every``. Without ``weights``, the ``digests`` identify them."""
     weights = weights or (WeightsId.of_fragments([outer_step], digests) if digests else WeightsId(outer_step))
     return ScriptScore(global_step=outer_step, model="global", loss=loss, value=score, stage=stage, weights=weights)
 
@@ -137,7 +137,7 @@ class Scores(Struct, frozen=True, kw_only=True):
         if score is None or not math.isfinite(score.cost):
             return self
         entries = list(self.entries)
-        # Earlier releases stored no stages. Their scores join that of a learner which continues their selection.
+        # Scores whose stage is unknown join that of a learner which continues their selection.
         unstaged = [one for one in entries if one.contest == (score.metric, "")]
         if not score.metric or any(_is_same(one, score) for one in unstaged):
             entries = [replace(one, stage=score.stage) if one in unstaged else one for one in entries]

@@ -6,6 +6,8 @@
 | ``settings`` | ``config.json``, and the settings in checkpoints and on the tape | ``storage/run_directory.py`` |
 | ``events`` | The lines of the event tape | ``storage/events.py`` |
 | ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
+| ``directory`` | The small files of a run directory | Their readers |
+| ``learner_checkpoints`` | Our entries in Trainer's checkpoints | ``integrations/trainer/`` |
 
 Each of the first three ends with its chain of steps, ordered by format. ``chain`` lists the formats and runs the steps.
 A conversion never writes a file, so reading a run leaves it unchanged. A resumed run stores today's format.

@@ -20,9 +20,9 @@ from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.checkpoint import step_name
 from hf_diloco.storage.evaluated import ambiguity_warning, keep_evaluated, stored_in
 from hf_diloco.storage.files import write_whole
+from hf_diloco.storage.migrations.directory import downloaded_generation, end_pending_rollback, pending_rollback
 from hf_diloco.storage.rollback import Rollback, last_rollback
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.run_format import PENDING_ROLLBACK, RESTORED, read_marker
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.saved_run import History, SavedRun, archive_newer_checkpoints, latest_run, run_at_step
 from hf_diloco.storage.tape import Tape, read_events
@@ -78,7 +78,7 @@ class Resumption:
         self.incarnation = self.history.next_incarnation
         self.num_restarts = self.history.num_restarts + self.history.is_running
         self._epochs = epochs
-        # A run by epochs may have stored a --total-steps that an earlier release ignored.
+        # Only a --total-steps that is given now can contradict the unit of the run.
         is_stored = self.saved is not None and config.total_steps == self._stored_steps()
         options = dataclasses.replace(config, total_steps=None) if is_stored else config
         check_unit(self.saved.run_spec if self.saved else None, options, epochs)
@@ -86,7 +86,7 @@ class Resumption:
 
     def _choose_rollback(self, go_back_to: int | None, *, skip_data: bool) -> Rollback | None:
         last = last_rollback(self._directory)
-        pending = read_marker(self._directory.path / PENDING_ROLLBACK)
+        pending = pending_rollback(self._directory.path)
         if go_back_to is None:
             if skip_data:
                 raise ConfigError("--skip-data requires --rollback-to.")
@@ -103,9 +103,9 @@ class Resumption:
     def _choose_base(self, latest: SavedRun | None) -> SavedRun | None:
         directory = self._directory
         base = None
-        generation = read_marker(directory.path / RESTORED)
+        generation = downloaded_generation(directory.path)
         if latest and generation and generation > continuation.generation_of(latest.history(directory.tape)):
-            latest = base = continuation.restored(directory, latest, generation)  # release 0.4.0 only downloaded it
+            latest = base = continuation.restored(directory, latest, generation)
         if self._rollback is not None:
             target = run_at_step(directory, self._rollback.outer_step, self._weights)
             if self._weights is None and (warning := ambiguity_warning(directory, self._rollback.outer_step)):
@@ -254,7 +254,7 @@ class Resumption:
     def _record_rollback(self, rollback: Rollback, tape: Tape) -> None:
         """Note that the command was carried out. Repeating it before this point is harmless, as nothing has trained."""
         directory = self._directory
-        (directory.path / PENDING_ROLLBACK).unlink(missing_ok=True)
+        end_pending_rollback(directory.path)
         rollback._replace(number=self.incarnation).save(directory)
         skipped = " The data of the undone steps is skipped." if rollback.skips_data else ""
         tape.warn(

@@ -87,8 +87,8 @@ class BatchChoice:
     def _add_accumulation(self, own: RecipeBatch) -> None:
         """Multiply a stated or stored batch that leaves out what a loop accumulates by its own count.
 
-        Earlier releases took the batch from what a loop declares, and users state it in the same way. Only a size that
-        equals the loop's whole step is taken to include the accumulation. The first learner that can tell decides.
+        Users state the batch that a loop declares. Only a size that equals the loop's whole step is taken to include
+        the accumulation. The first learner that can tell decides.
         """
         batch = self._batch
         if batch.num_by_hand or not (batch.is_settled and batch.is_known and own.is_known):

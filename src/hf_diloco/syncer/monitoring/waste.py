@@ -36,6 +36,6 @@ def _main_reason(status: Status) -> DiscardReason:
     for learner in status.learners:
         for value, num_tokens in learner.tokens_lost_by_reason.items():
             lost[DiscardReason.parse(value)] += num_tokens
-    # Learners that left long ago have no row, and the status of an earlier release has no reasons.
+    # Learners that left long ago have no row, and a row may lack its reasons.
     lost[DiscardReason.UNKNOWN] += round(status.tokens.lost) - lost.total()
     return max(lost, key=lambda reason: lost[reason])

@@ -226,7 +226,7 @@ class Account:
             if self.has_ended or process != self.incarnation:
                 reason = self.end_reasons.get(process, DiscardReason.INTERRUPTED.value)
                 recorded[reason] += round(self.tokens_held(process))
-        # Earlier releases recorded no reasons. The records can also exceed the loss, because an update that was in
+        # Some losses have no recorded reason. The records can also exceed the loss, because an update that was in
         # transit when its learner discarded the steps may still be merged.
         num_left = self.tokens_lost
         recorded[DiscardReason.UNKNOWN.value] += max(num_left - recorded.total(), 0)

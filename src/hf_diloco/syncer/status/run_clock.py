@@ -54,7 +54,7 @@ class RunClock:
         self._has_stopped = False
 
     def resume(self, previous: Status, now: float) -> None:
-        """Continue the stored measurement. Releases before 0.10.0 have left it only in the ``previous`` status."""
+        """Continue the stored measurement. If its file is missing or damaged, the ``previous`` status serves."""
         try:
             stored = msgspec.json.decode(self._path.read_bytes(), type=_Reading)
         except (OSError, msgspec.DecodeError):

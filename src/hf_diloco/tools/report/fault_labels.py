@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hf_diloco.tools.report.timeline import Incident, IncidentKind
 
-# Faults are stored under the names that the helper processes had in the first release.
+# Faults are stored under the roles by which the helper processes are named.
 CURRENT_TARGETS = {"door": "listener", "courier": "rpc_client", "gateway": "rpc_server"}
 _TARGETS = {
     "syncer+learner": "syncer and a learner",

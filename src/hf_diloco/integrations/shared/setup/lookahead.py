@@ -53,11 +53,6 @@ def trains_later() -> bool:
     return any(name in trainers or "trainer" in name.lower() for name in receivers)
 
 
-def running_source() -> str:
-    """Return the text of the program's files that are on the call stack. Only programs for release 0.5 use this."""
-    return "".join(line for path in {path for path, _, _ in _callers()} for line in linecache.getlines(path))
-
-
 def _callers() -> Iterator[tuple[str, int, _Names]]:
     for frame, line in traceback.walk_stack(sys._getframe()):
         if _is_program(frame.f_globals):

@@ -68,7 +68,7 @@ def _patch_cache(module: Any) -> None:
 
 
 def _run_date() -> date | None:
-    """Return the date for templates, or ``None`` without a run and in a run that began before release 0.8.0."""
+    """Return the date for templates, or ``None`` without a run, and in a run that has stored no date."""
     address = os.environ.get("HF_DILOCO_SYNCER")
     if not address:
         return None

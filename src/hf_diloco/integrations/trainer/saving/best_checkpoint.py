@@ -21,7 +21,7 @@ from transformers.trainer_utils import SaveStrategy
 
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import temporarily
-from hf_diloco.integrations.shared.position import GONE_BACK, keep_copy, relation_of
+from hf_diloco.integrations.shared.position import keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
 from hf_diloco.integrations.trainer.saving.checkpoints import is_split_at_load, position_in, saved_position
 from hf_diloco.integrations.trainer.saving.directories import KEPT_BEST, is_assigned, read_state
@@ -30,10 +30,10 @@ from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
 from hf_diloco.protocol.messages import BestModel, Score, WeightsId
 from hf_diloco.storage.files import link_tree
+from hf_diloco.storage.migrations.learner_checkpoints import OTHER_PLACES_OF_BEST
 
 logger = logging.getLogger(__name__)
 
-_KEPT_BEFORE_0_12 = Path(GONE_BACK, "best")
 _SCORE = "best_score"
 _SHARDING = "sharding"
 
@@ -218,7 +218,8 @@ class BestCheckpoint:
 
 
 def _checkpoints_in(directory: Path) -> list[Path]:
-    return [path for place in ("", KEPT_BEST, _KEPT_BEFORE_0_12) for path in (directory / place).glob("checkpoint-*")]
+    places = (Path(), KEPT_BEST, *OTHER_PLACES_OF_BEST)
+    return [path for place in places for path in (directory / place).glob("checkpoint-*")]
 
 
 def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict[str, Any]]:
@@ -230,7 +231,7 @@ def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict
     if _SCORE in position:
         score = Score(**position[_SCORE])
         score = score._replace(weights=score.weights and WeightsId(*score.weights))
-    else:  # a checkpoint from plain training, or from a release before 0.11.0
+    else:  # a checkpoint from plain training
         score = score_at(position, "global" if keeps_best(args) else "local", None)
         score = with_metric(score, args, state["best_metric"])
     if score.model == "final":  # the run may have been extended since

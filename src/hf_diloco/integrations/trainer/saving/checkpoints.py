@@ -33,6 +33,7 @@ from hf_diloco.integrations.trainer.saving.directories import (
 from hf_diloco.learner.model.stored import local_shard
 from hf_diloco.protocol.ancestry import Relation
 from hf_diloco.storage.checkpoint import replace_directory
+from hf_diloco.storage.migrations.learner_checkpoints import migrate_position
 
 logger = logging.getLogger(__name__)
 
@@ -75,9 +76,8 @@ def saved_position(state: TrainerState) -> dict[str, Any]:
     """
     stored = cast(dict[str, dict[str, Any]], state.stateful_callbacks)
     saved = stored.setdefault(_POSITION, {})
-    if "global_step" not in saved:  # a checkpoint from plain training, or from a release before 0.4.0
-        saved.update(stored.pop("hf-diloco data progress", {}))
-        saved["global_step"] = state.global_step + saved.get("from_step", 0)
+    migrate_position(saved, stored, state.global_step)
+    saved.setdefault("global_step", state.global_step)  # in a checkpoint from plain training
     return saved
 
 
