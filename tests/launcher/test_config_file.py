@@ -140,7 +140,7 @@ def test_join_command_reads_diloco_config(write, monkeypatch):
     command = "join localhost:1 --accelerate-config job.yaml train.py"
     plugin, launcher, _ = invoke(monkeypatch, join, "JoinedLearner", command)
     assert (plugin.epochs, plugin.token_file, plugin.join_timeout_seconds) == (2.0, "token", 5.0)
-    assert learner_settings(launcher.config_file)["HF_DILOCO_DISTRIBUTE_DATA"] == "False"
+    assert launcher.config.variables["HF_DILOCO_DISTRIBUTE_DATA"] == "False"
 
 
 def test_variables_override_the_config_file_of_join(write, monkeypatch):

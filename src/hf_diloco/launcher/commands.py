@@ -8,10 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from hf_diloco.errors import ConfigError
-from hf_diloco.launcher.config_file import file_for_accelerate, read_config_file
+from hf_diloco.launcher.accelerate_config import AccelerateConfig, config_of_each
 from hf_diloco.launcher.devices import visibility_variable
 from hf_diloco.links.port.route import join_address
 from hf_diloco.processes.guard import STANDBY
@@ -19,7 +17,6 @@ from hf_diloco.processes.target import NO_ATTACH, RUNNER, Target
 from hf_diloco.processes.tree import ACCELERATE_LAUNCH
 
 CLI = ("-m", "hf_diloco.cli.main")
-_ONE_PROCESS = ("NO", "MULTI_CPU")  # for these, Accelerate starts one process regardless of num_processes
 _DRAIN_FRACTION = 1 / 3  # of the shutdown period; the rest is for finishing the step and saving
 
 # Set by an enclosing torchrun, MPI or Slurm job. Each learner has its own process group and must not inherit them.
@@ -40,35 +37,18 @@ _OTHER_RUN = (
 _SYNCER_ONLY = ("HF_DILOCO_SYNCER_SECRET", "HF_DILOCO_SYNCER_SECRET_FILE")
 
 
-class AccelerateConfig(msgspec.Struct, frozen=True):
-    """The fields of an Accelerate config file that affect how a learner is started."""
-
-    distributed_type: str
-    num_processes: int | None = None
-    num_machines: int | None = None
-    use_cpu: bool | None = None
-
-    @property
-    def starts_one_process(self) -> bool:
-        """Whether Accelerate ignores `num_processes` for this `distributed_type`."""
-        return self.distributed_type in _ONE_PROCESS
-
-
 @dataclass(frozen=True, kw_only=True)
 class Launcher:
     """Launch settings for one learner: its Accelerate config, process count and devices.
 
     Args:
-        config_file: The learner's Accelerate config file, if it has one.
+        config: The learner's Accelerate config.
         num_processes: Number of ranks.
-        one_process_kind: Whether the config's `distributed_type` is `NO` or `MULTI_CPU`. Accelerate ignores
-            `num_processes` for these types and starts a single process, unless `--multi_gpu` is passed.
         gpus: The ids of the learner's GPUs. Empty if it trains on the CPU.
     """
 
-    config_file: Path | None
+    config: AccelerateConfig
     num_processes: int
-    one_process_kind: bool
     gpus: tuple[str, ...]
 
     def command(self, script: Sequence[str], options: Sequence[str] = (), *, module: str = RUNNER) -> list[str]:
@@ -80,22 +60,20 @@ class Launcher:
 
     def standby_command(self, script: Sequence[str]) -> list[str] | None:
         """Return the interpreter arguments of a standby process, or None if `torchrun` starts the learner's ranks."""
-        return self.command(script, module=STANDBY) if self.num_processes == 1 and self.one_process_kind else None
+        return None if self.num_processes > 1 or self.config.uses_torchrun else self.command(script, module=STANDBY)
 
     @property
     def is_plain(self) -> bool:
         """Whether the learner can be started without `accelerate launch`, which makes restarts faster."""
-        return self.config_file is None and self.num_processes == 1
+        return self.config.path is None and self.num_processes == 1
 
     @property
     def accelerate_options(self) -> list[str]:
         """Command-line options to pass to `accelerate launch`."""
         options = ["--main_process_port", "0", "--num_processes", str(self.num_processes), "--num_machines", "1"]
-        if self.num_processes > 1 and self.one_process_kind:
+        if self.num_processes > 1 and not self.config.uses_torchrun:
             options.append("--multi_gpu")  # also starts several processes on the CPU
-        if self.config_file is not None:
-            return [*options, "--config_file", str(file_for_accelerate(self.config_file))]
-        return [*options, "--mixed_precision", "no", "--dynamo_backend", "no"]
+        return [*options, "--config_file", self.config.file_for_accelerate()]
 
     @property
     def environment(self) -> dict[str, str]:
@@ -123,8 +101,8 @@ def plan_launchers(
 
     Args:
         num_learners: Number of learners.
-        config_files: Accelerate config files in learner order. The last file is reused for any remaining learners.
-        nproc_per_learner: Processes per learner. Defaults to `num_processes` in the config file, or 1.
+        config_files: Accelerate config files in learner order. See `config_of_each`.
+        nproc_per_learner: Processes per learner. Defaults to those that `accelerate launch` would start.
         gpus: This machine's devices.
         gpus_per_learner: GPUs per learner, at least one per process. Use more for a model with a `device_map`.
 
@@ -137,64 +115,50 @@ def plan_launchers(
             "check the driver and CUDA_VISIBLE_DEVICES."
         )
     launchers: list[Launcher] = []
-    num_assigned = 0
-    for config_file in config_file_of_each(num_learners, config_files):
-        config = read_accelerate_config(config_file)
-        if config.num_machines not in (1, None):
+    for config in config_of_each(num_learners, config_files):
+        num_processes = nproc_per_learner or _processes_of(config)
+        uses_gpus = bool(gpus_per_learner or (gpus and not config.use_cpu))
+        num_gpus = max(num_processes, gpus_per_learner or 0) if uses_gpus else 0
+        allowed = _allowed_gpus(config, gpus)
+        if num_gpus > len(allowed):
+            source = f" (num_processes in {config.path})" if config.path and not nproc_per_learner else ""
+            limit = "this machine has" if len(allowed) == len(gpus) else f"gpu_ids in {config.path} selects"
             raise ConfigError(
-                f"--accelerate-config {config_file} has num_machines: {config.num_machines}, but this command starts "
-                "learners on one machine. Start a multi-node learner with `accelerate launch` on each of its nodes."
+                f"A learner with {num_processes} processes{source} needs as many GPUs; {limit} {len(allowed)}. Use "
+                f"--nproc-per-learner {len(allowed)} or less."
             )
-        num_processes = nproc_per_learner or processes_of(config, config_file)
-        num_gpus = max(num_processes, gpus_per_learner or 0) if gpus and not config.use_cpu else 0
-        if num_gpus > len(gpus):
+        if config.is_saved and not nproc_per_learner and num_gpus > 1 and num_learners * num_gpus > len(gpus):
             raise ConfigError(
-                f"A learner with {num_processes} processes needs as many GPUs; this machine has {len(gpus)}. Use "
-                f"--nproc-per-learner {len(gpus)} or less."
+                f"{config.path} has num_processes: {num_processes}, but this machine does not have as many GPUs for "
+                f"each of {num_learners} learners. Pass --gpus-per-learner {max(len(gpus) // num_learners, 1)}, or "
+                "another file with --accelerate-config."
             )
+        # The learners that have the same choice of GPUs take turns.
+        first = sum(len(other.gpus) for other in launchers if other.config.gpu_ids == config.gpu_ids)
+        chosen = tuple(allowed[(first + index) % len(allowed)] for index in range(num_gpus))
         launchers.append(
-            Launcher(
-                config_file=config_file,
-                num_processes=num_processes,
-                one_process_kind=config.starts_one_process,
-                gpus=tuple(gpus[(num_assigned + index) % len(gpus)] for index in range(num_gpus)),
-            )
+            Launcher(config=config.on_device(use_cpu=not uses_gpus), num_processes=num_processes, gpus=chosen)
         )
-        num_assigned += num_gpus
     return launchers
 
 
-def config_file_of_each(num_learners: int, config_files: Sequence[Path]) -> list[Path | None]:
-    """Return each learner's Accelerate config file, reusing the last file if there are more learners than files."""
-    if len(config_files) > num_learners:
+def _processes_of(config: AccelerateConfig) -> int:
+    num_processes = config.require_num_processes()
+    if config.num_machines > 1:
         raise ConfigError(
-            f"--accelerate-config is given {len(config_files)} times for {num_learners} learners. Pass at most one "
-            "file per learner."
+            f"{config.path} has num_machines: {config.num_machines}, but this command starts learners on one machine. "
+            f"Pass --nproc-per-learner {max(num_processes // config.num_machines, 1)} for such a learner, or start a "
+            "multi-node learner with `accelerate launch` on each of its nodes."
         )
-    return [*config_files, *[config_files[-1] if config_files else None] * (num_learners - len(config_files))]
+    return num_processes
 
 
-def read_accelerate_config(config_file: Path | None) -> AccelerateConfig:
-    """Read and validate an Accelerate config file. Return a single-process config if `config_file` is None."""
-    if config_file is None:
-        return AccelerateConfig("NO")
-    try:
-        return msgspec.convert(read_config_file(config_file).accelerate, AccelerateConfig, strict=False)
-    except msgspec.ValidationError as error:
-        raise ConfigError(
-            f"{config_file} is not an Accelerate config file: {error}. Create one with `accelerate config`."
-        ) from error
-
-
-def processes_of(config: AccelerateConfig, config_file: Path | None) -> int:
-    """Return the process count from an Accelerate config. Raise `ConfigError` if it is not positive."""
-    if config.num_processes is None and config.starts_one_process:
-        return 1
-    if config.num_processes is None or config.num_processes < 1:
-        raise ConfigError(
-            f"{config_file} has no usable num_processes ({config.num_processes}). Set --nproc-per-learner."
-        )
-    return config.num_processes
+def _allowed_gpus(config: AccelerateConfig, gpus: Sequence[str]) -> Sequence[str]:
+    """Return the GPUs that the learners with this config take, in order."""
+    selected = [gpu for gpu in config.gpu_ids if gpu in gpus]
+    if config.is_saved:  # it was written for one job, so further learners may need the other GPUs
+        return [*selected, *(gpu for gpu in gpus if gpu not in selected)]
+    return selected or config.gpu_ids or gpus
 
 
 def describe_devices(launchers: Sequence[Launcher]) -> str:
@@ -206,7 +170,9 @@ def describe_devices(launchers: Sequence[Launcher]) -> str:
         f"{'sharing' if len(distinct) < len(gpus) else 'on'} GPU {', '.join(distinct)}": num_on_gpus,
         "on the CPU": sum(launcher.num_processes for launcher in launchers) - num_on_gpus,
     }
-    return " and ".join(f"{count} process{'es' * (count > 1)} {place}" for place, count in places.items() if count)
+    text = " and ".join(f"{count} process{'es' * (count > 1)} {place}" for place, count in places.items() if count)
+    config = launchers[0].config
+    return f"{text}, with the settings in {config.path}" if config.is_saved else text
 
 
 def clean_environment() -> dict[str, str]:

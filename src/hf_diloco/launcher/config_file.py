@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import atexit
 import dataclasses
 import difflib
-import functools
 import os
 import re
-import tempfile
 import types
 import typing
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
@@ -45,16 +42,10 @@ class ConfigFile:
     Attributes:
         accelerate: The entries that belong to Accelerate.
         section: The parsed entries of the ``diloco_config`` section.
-        is_plain: Whether Accelerate can read the file without modification.
     """
 
     accelerate: dict[str, Any] = field(default_factory=dict)
     section: dict[str, Any] = field(default_factory=dict)
-    is_plain: bool = True
-
-    def to_text(self) -> str:
-        """Return the content as plain YAML."""
-        return str(yaml.safe_dump({**self.accelerate, **({SECTION: self.section} if self.section else {})}))
 
 
 def read_config_file(path: Path) -> ConfigFile:
@@ -72,7 +63,7 @@ def read_config_file(path: Path) -> ConfigFile:
         # The section is read as text: YAML would turn `1e-3` into a string, `010` into 8 and `12:30` into 750.
         root = yaml.compose(text, yaml.SafeLoader)
     except (OSError, ValueError, yaml.YAMLError) as error:
-        raise ConfigError(f"--accelerate-config {path} cannot be read: {error}") from error
+        raise ConfigError(f"The config file {path} cannot be read: {error}") from error
     if not isinstance(values, dict):
         raise ConfigError(f"{path} is not an Accelerate config file. Create one with `accelerate config`.")
     for key in values.keys() - {SECTION}:
@@ -84,8 +75,7 @@ def read_config_file(path: Path) -> ConfigFile:
     values.pop(SECTION, None)
     lacks_type = values.get("distributed_type") is False or bool(sections and not values)  # False: an unquoted NO
     values |= {"distributed_type": "NO"} if lacks_type else {}
-    is_plain = text.encode() == content and not (sections or lacks_type)
-    return ConfigFile(values, _read_section(path, sections), is_plain)
+    return ConfigFile(values, _read_section(path, sections))
 
 
 def job_defaults(paths: Sequence[Path]) -> dict[str, Any]:
@@ -129,31 +119,10 @@ def run_settings(defaults: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in defaults.items() if name in _RUN_SETTINGS}
 
 
-def learner_settings(path: Path | None) -> dict[str, str]:
+def learner_settings(path: Path) -> dict[str, str]:
     """Return the learner settings in a config file, as environment variables."""
-    section = read_config_file(path).section if path else {}
+    section = read_config_file(path).section
     return {_variable(name): str(section[name]) for name in section.keys() & _LEARNER_SETTINGS.keys()}
-
-
-def file_for_accelerate(path: Path) -> Path:
-    """Return a config file that Accelerate can read, creating a temporary copy (deleted at exit) if necessary."""
-    config = read_config_file(path)
-    if config.is_plain:
-        return path
-    text = yaml.safe_dump(config.accelerate)
-    copy = _temporary_file(text)
-    if not copy.exists():  # deleted by a /tmp cleaner during a long run
-        _temporary_file.cache_clear()
-    return _temporary_file(text)
-
-
-@functools.cache
-def _temporary_file(text: str) -> Path:
-    descriptor, name = tempfile.mkstemp(prefix="hf-diloco-", suffix=".yaml")
-    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        file.write(text)
-    atexit.register(Path(name).unlink, missing_ok=True)
-    return Path(name)
 
 
 def _read_section(path: Path, sections: Iterable[yaml.Node]) -> dict[str, Any]:

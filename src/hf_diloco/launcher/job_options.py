@@ -48,7 +48,7 @@ class JobOptions:
     nproc_per_learner: int | None = _option(
         "N",
         "Processes per learner. Local learners share GPUs if there are too few.",
-        shown="from --accelerate-config, or 1",
+        shown="from the Accelerate config, or 1",
         min=1,
     )
     max_restarts: int | None = _option(

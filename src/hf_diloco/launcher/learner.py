@@ -18,7 +18,6 @@ from typing import Any
 
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.commands import Launcher, drain_environment
-from hf_diloco.launcher.config_file import learner_settings
 from hf_diloco.processes.child import Child
 from hf_diloco.processes.target import LEARNER_ID_PLACEHOLDER
 
@@ -54,7 +53,7 @@ def start_learner(
         name,
         [*python, *launcher.command(script, accelerate_options)],
         log,
-        {**drain_environment(grace_seconds), **learner_settings(launcher.config_file), **environment},
+        {**drain_environment(grace_seconds), **launcher.config.variables, **environment},
         grace_seconds=grace_seconds,
         standby=standby and [*python, *standby],
         **child_options,

@@ -132,8 +132,8 @@ class LocalRun(Supervisor):
         if len(launcher.gpus) > launcher.num_processes:
             options += ["--gpus-per-learner", str(len(launcher.gpus))]
         options += epochs_option(self.directory)
-        if launcher.config_file:
-            options += ["--accelerate-config", str(launcher.config_file)]
+        if launcher.config.path and not launcher.config.is_saved:
+            options += ["--accelerate-config", str(launcher.config.path)]
         return f"{devices} {join_command(self._address, str(self.directory.token), [*options, *self._script])}"
 
     def processes(self) -> dict[int | None, list[psutil.Process]]:

@@ -15,6 +15,7 @@ from hf_diloco.cli import options
 from hf_diloco.cli.signals import on_stop_signal
 from hf_diloco.config import DiLoCoPlugin, split_address
 from hf_diloco.errors import ConfigError, SyncerUnreachableError
+from hf_diloco.launcher.accelerate_config import saved_config_file
 from hf_diloco.launcher.commands import plan_launchers, training_command
 from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.devices import names_of_gpus
@@ -70,10 +71,10 @@ def join(
         ),
     ] = None,
     accelerate_config: Annotated[
-        Path | None, options.config_file_option("Accelerate config file for this learner.")
+        Path | None, options.config_file_option("Accelerate config file for this learner, instead of the saved one.")
     ] = None,
     nproc_per_learner: Annotated[
-        int | None, options.job_option("nproc_per_learner", show_default="from --accelerate-config, or 1 per GPU")
+        int | None, options.job_option("nproc_per_learner", show_default="from the Accelerate config, or 1 per GPU")
     ] = None,
     module: options.Module = False,
     max_restarts: Annotated[int, options.max_restarts_option(True)] = DEFAULT_MAX_RESTARTS,
@@ -129,7 +130,8 @@ def join(
         )
     gpus = names_of_gpus()
     config_files = [accelerate_config] if accelerate_config else []
-    num_processes = nproc_per_learner or gpus_per_learner or (None if accelerate_config else len(gpus))
+    has_config = accelerate_config or saved_config_file()
+    num_processes = nproc_per_learner or gpus_per_learner or (None if has_config else len(gpus))
     (launcher,) = plan_launchers(1, config_files, num_processes, gpus, gpus_per_learner)
     learner = JoinedLearner(
         connection,

@@ -7,6 +7,7 @@ import logging
 import os
 
 from hf_diloco.integrations.autoattach.nested_launchers import limit_nested_launchers
+from hf_diloco.integrations.autoattach.single_rank import supply_rank_variables_on_demand
 from hf_diloco.integrations.autoattach.turns import take_turns_in_main_process_blocks
 from hf_diloco.integrations.shared.setup.run_date import use_run_date
 from hf_diloco.integrations.shared.tracker_runs import prepare_trackers
@@ -28,9 +29,10 @@ def begin_rank(target: Target) -> None:
 
 @functools.cache
 def install_process_hooks() -> None:
-    """Install the hooks for exits, warnings, nested launchers, the date and ``main_process_first()``. Idempotent."""
+    """Install the hooks for exits, warnings, launchers, ranks, the date and ``main_process_first()``. Idempotent."""
     lifecycle.watch_exit()
     limit_nested_launchers()
+    supply_rank_variables_on_demand()
     take_turns_in_main_process_blocks()
     use_run_date()
     logging.getLogger("hf_diloco").addHandler(_WarningMarker(logging.WARNING))

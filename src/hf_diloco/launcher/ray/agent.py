@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import ray
 
-from hf_diloco.launcher.commands import Launcher, clean_environment, read_accelerate_config, syncer_environment
+from hf_diloco.launcher.commands import Launcher, clean_environment, syncer_environment
 from hf_diloco.launcher.learner import start_learner
 from hf_diloco.launcher.ray.outputs import Workspace
 from hf_diloco.launcher.ray.resources import LearnerSpec
@@ -43,10 +43,9 @@ class Agent:
     def __init__(self, grace_seconds: float) -> None:
         self._grace_seconds = grace_seconds
         self._host = ray.util.get_node_ip_address()
-        # Anonymous files need no cleanup, even if the actor is killed.
+        # An anonymous file needs no cleanup, even if the actor is killed.
         self._log_file = tempfile.TemporaryFile()  # noqa: SIM115
-        self._config_file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
-        self._log = _path_of(self._log_file.fileno())
+        self._log = Path(f"/proc/{os.getpid()}/fd/{self._log_file.fileno()}")
         self._output = LogFollower(self._log)
         self._name = f"The process on {self._host}"
         self._child: Child | None = None
@@ -67,16 +66,7 @@ class Agent:
         main: Endpoint,
     ) -> Workspace:
         """Start the learner's ranks on this node. `main` is the rendezvous address for multi-node learners."""
-        config_file = None
-        if spec.config is not None:
-            self._config_file.write(spec.config.encode())
-            config_file = _path_of(self._config_file.fileno())
-        launcher = Launcher(
-            config_file=config_file,
-            num_processes=spec.num_processes,
-            one_process_kind=read_accelerate_config(config_file).starts_one_process,
-            gpus=(),
-        )
+        launcher = Launcher(config=spec.config, num_processes=spec.num_processes, gpus=())
         num_threads = max(1, int(spec.bundle["CPU"]) * spec.num_nodes // spec.num_processes)
         defaults = clean_environment() | {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(num_threads)}
         if "GPU" not in spec.bundle:  # otherwise Ray has selected the devices
@@ -122,7 +112,3 @@ class Agent:
             self._child.kill()
         failure, cause = (self._child.failure(), self._child.cause()) if code else (Failure(), Cause())
         return code, self._output.read(), failure, cause, self._child.local_saves()
-
-
-def _path_of(descriptor: int) -> Path:
-    return Path(f"/proc/{os.getpid()}/fd/{descriptor}")

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.launcher.accelerate_config import AccelerateConfig, config_of_each
 from hf_diloco.launcher.backend import LaunchPlan
-from hf_diloco.launcher.commands import config_file_of_each, processes_of, read_accelerate_config
-from hf_diloco.launcher.config_file import read_config_file
 from hf_diloco.launcher.ray.options import RayOptions
 
 Resources = Mapping[str, float]
@@ -24,13 +22,13 @@ class LearnerSpec:
         num_nodes: Number of distinct nodes.
         num_processes: Total number of ranks across all nodes.
         bundle: The Ray resources to reserve on each node.
-        config: The content of the Accelerate config file, since the file itself may not exist on the nodes.
+        config: The learner's Accelerate config.
     """
 
     num_nodes: int
     num_processes: int
     bundle: dict[str, float]
-    config: str | None
+    config: AccelerateConfig
 
     def __str__(self) -> str:
         return f"{self.num_nodes} x ({_describe(self.bundle)})"
@@ -42,13 +40,13 @@ def learner_specs(plan: LaunchPlan, backend: RayOptions, *, has_gpus: bool) -> l
     Raises:
         ConfigError: A config file is invalid, or the processes cannot be divided among the nodes.
     """
-    return [_spec(plan, backend, path, has_gpus) for path in config_file_of_each(plan.num_learners, plan.config_files)]
+    return [_spec(plan, backend, config, has_gpus) for config in config_of_each(plan.num_learners, plan.config_files)]
 
 
-def _spec(plan: LaunchPlan, backend: RayOptions, config_file: Path | None, has_gpus: bool) -> LearnerSpec:
-    config = read_accelerate_config(config_file)
-    num_nodes = backend.nodes_per_learner if backend.nodes_per_learner > 1 else max(config.num_machines or 1, 1)
-    num_processes = plan.num_processes or (processes_of(config, config_file) if config_file else num_nodes)
+def _spec(plan: LaunchPlan, backend: RayOptions, config: AccelerateConfig, has_gpus: bool) -> LearnerSpec:
+    num_nodes = backend.nodes_per_learner if backend.nodes_per_learner > 1 else config.num_machines
+    has_ranks = config.uses_torchrun or config.num_processes != 1
+    num_processes = plan.num_processes or (config.require_num_processes() if has_ranks else num_nodes)
     if num_processes % num_nodes:
         raise ConfigError(
             f"A learner's {num_processes} processes cannot be divided evenly among {num_nodes} nodes. Set "
@@ -57,8 +55,8 @@ def _spec(plan: LaunchPlan, backend: RayOptions, config_file: Path | None, has_g
     bundle = {"CPU": (backend.cpus_per_learner or num_processes) // num_nodes or 1.0}
     if plan.gpus_per_learner or (plan.gpus_per_learner is None and has_gpus and not config.use_cpu):
         bundle["GPU"] = (plan.gpus_per_learner or num_processes) // num_nodes
-    text = read_config_file(config_file).to_text() if config_file else None
-    return LearnerSpec(num_nodes=num_nodes, num_processes=num_processes, bundle=bundle, config=text)
+    config = config.on_device(use_cpu="GPU" not in bundle)
+    return LearnerSpec(num_nodes=num_nodes, num_processes=num_processes, bundle=bundle, config=config)
 
 
 def count_fitting(specs: Sequence[LearnerSpec], nodes: Sequence[Resources], available: Resources | None = None) -> int:

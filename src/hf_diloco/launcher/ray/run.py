@@ -102,6 +102,8 @@ class RayRun(Supervisor):
     def describe_learners(self) -> str:
         """Return a message that describes the resources requested from Ray."""
         lines = [f"Requesting {' or '.join(dict.fromkeys(map(str, self._specs)))} from Ray for each learner."]
+        if self._specs[0].config.is_saved:
+            lines.append(f"The learners have the settings in {self._specs[0].config.path}.")
         if self.num_startable_learners < len(self._specs):
             lines.append(
                 f"The cluster has room for {self.num_startable_learners} of {len(self._specs)} learners. The rest "

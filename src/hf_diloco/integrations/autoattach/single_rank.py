@@ -1,0 +1,50 @@
+"""Gives a learner with one process the variables of ``torchrun --nproc-per-node 1``, once its script needs them.
+
+They cannot be set from the start. Accelerate would then create a process group and wrap the model in DDP, which
+``accelerate launch`` does not do for one process, and which breaks scripts that use the model's own attributes.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+from urllib.parse import parse_qs, urlparse
+
+from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.integrations.shared.setup.rank_store import num_launched_ranks
+
+# No other rank has to find the port, so the system can choose a free one.
+_VARIABLES = {
+    "RANK": "0", "LOCAL_RANK": "0", "GROUP_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1",
+    "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0",
+}  # fmt: skip
+
+
+def supply_rank_variables_on_demand() -> None:
+    """Set the variables when PyTorch or DeepSpeed creates a process group from them."""
+    if num_launched_ranks() == 1:
+        when_imported("torch.distributed.rendezvous", _patch_rendezvous)
+        when_imported("deepspeed.comm.comm", _patch_deepspeed)
+
+
+def _supply() -> None:
+    os.environ.update({name: value for name, value in _VARIABLES.items() if name not in os.environ})
+
+
+def _patch_rendezvous(module: Any) -> None:
+    original = module._rendezvous_handlers["env"]
+
+    def from_variables(url: str, **options: Any) -> Any:
+        # A script that passes a size may have prepared a group of its own, for example for processes that it spawns.
+        size = parse_qs(urlparse(url).query).get("world_size")
+        needs_variables = "WORLD_SIZE" not in os.environ if size is None else "MASTER_PORT" not in os.environ
+        if needs_variables and size in (None, ["1"]):
+            _supply()
+        return original(url, **options)
+
+    module._rendezvous_handlers["env"] = from_variables
+
+
+def _patch_deepspeed(module: Any) -> None:
+    """Replace the search for an MPI job, with which DeepSpeed makes up for missing variables."""
+    module.mpi_discovery = lambda *_, **__: _supply()
