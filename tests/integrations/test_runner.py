@@ -121,7 +121,6 @@ def test_optimizer_use_before_trainer_is_allowed(start):
         (STEP, ["train.py"], "accelerator.prepare("),
         ("def unused():\n    DiLoCoCallback(), make_trainer(Path()).train()\n" + STEP, ["train.py"], "--epochs"),
         ("DiLoCo = dict\n" + STEP + "DiLoCo()", ["train.py"], "--epochs"),
-        ("make_trainer(Path()).train(trial={})", ["train.py"], "one run per trial"),
         ("", ["accelerate-launch", "--num_processes", "2", "train.py"], "passes --num_processes to"),
     ],
 )

@@ -121,6 +121,10 @@ class DiLoCoCallback(TrainerCallback):
         check_variables(self._plugin)
         if not self._plugin.syncer:
             return
+        if state.is_hyper_param_search:
+            raise UnsupportedError(
+                "hyperparameter_search() trains several models, but a run trains one. Launch one run per trial."
+            )
         become_learner(self._plugin)
         with private_names():
             if adapter := self._adapter(state) or self._adapt_late(args):

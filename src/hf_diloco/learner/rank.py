@@ -60,6 +60,8 @@ class Rank:
         self.learner_id = plugin.learner_id
         self.clock = Clock()
         self.flush_count: Callable[[], Count] = Count  # returns the steps not yet passed to `step`
+        # This is called while joining. It returns whether it has loaded a model, together with its optimizer.
+        self.load_own_checkpoint: Callable[[], bool] = never
         self.has_failed = False  # all ranks know that the exchange with the syncer has ended with an error
         self._parameters = parameters
         self._plugin = plugin
@@ -226,6 +228,8 @@ class Rank:
 
     def _begin_auxiliary(self, values: dict[str, Tensor], sender: AuxiliarySender | None = None) -> Tensor | None:
         """Load the run's auxiliary state, begin to watch it, and return the optimizer's summary if there is one."""
+        if self.load_own_checkpoint():
+            self.restore()
         summary = load_auxiliary(values, self._parameters, self._ranks)
         self.optimizer_state.compare_ranks()
         source = self.optimizer_state if self.optimizer_state.num_bytes else None

@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 
 from hf_diloco import DiLoCo, last_checkpoint
 from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.integrations.trainer.callbacks.stale_copies import keeps_order, keeps_singular_vectors
+from hf_diloco.integrations.shared.saving.weight_edits import keeps_order, keeps_singular_vectors
 from hf_diloco.learner.model.stash import Backup
 
 pytestmark = pytest.mark.fast

@@ -15,8 +15,8 @@ pytestmark = pytest.mark.fast
 @pytest.fixture
 def load_as_second_rank(tmp_path, monkeypatch):
     """Load `step_6`, which learner 1 has completed only after rank 0 has looked at a checkpoint and chosen `step_3`."""
-    loader = checkpoints.LoopCheckpoints(0, Hooks())
-    monkeypatch.setenv("HF_DILOCO_SHARED_DIRECTORY", "1")
+    hooks = Hooks()
+    loader = checkpoints.LoopCheckpoints(0, hooks)
     (create_state(tmp_path / "step_6", 1) / STATE_FILE).write_text(json.dumps({"num_updates": 6, "global_step": 6}))
 
     def load(asked_by_rank_0):
@@ -29,7 +29,8 @@ def load_as_second_rank(tmp_path, monkeypatch):
         loaded = []
         return loader.load(None, loaded.append, tmp_path / "step_6"), loaded
 
-    return load
+    with hooks:
+        yield load
 
 
 def test_ranks_load_the_state_that_rank_0_found(load_as_second_rank, tmp_path):

@@ -12,9 +12,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 from accelerate.utils import ProjectConfiguration
+from support.children import DEADLINE_SECONDS
 from test_attached_loop import PER_EPOCH, SIZE, Script, accelerator, assert_rejected, epochs  # noqa: F401
 
-from hf_diloco.errors import ConfigError, LearnerRefusedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError, UnsupportedError
 from hf_diloco.integrations.loop import after_run, attached
 from hf_diloco.integrations.loop.state_directories import STATE_FILE
 from hf_diloco.integrations.shared.position import GONE_BACK
@@ -63,18 +64,17 @@ def states(directory):
     return sorted(str(path.parent.relative_to(directory)) for path in directory.rglob(STATE_FILE))
 
 
-def test_unshared_learner_keeps_the_original_functions(run, start, originals, tmp_path):
+def test_learner_may_rename_a_checkpoint_of_its_own(run, start, tmp_path):
     script = start(run(), paths=[tmp_path / "step_0"])
     train(script, 2)
     script.accelerator.save_state(tmp_path / "new")
-    assert (torch.save, vars(os), vars(shutil)) == originals
     shutil.rmtree(tmp_path / "step_0")
     os.rename(tmp_path / "new", tmp_path / "step_0")
     epochs(script)
     script.accelerator.load_state(tmp_path / "step_0")
 
 
-def test_shared_learner_saves_other_files_as_usual(run, start, originals, shared, tmp_path):
+def test_other_files_are_saved_as_usual(run, start, originals, tmp_path):
     script, out = start(run()), tmp_path / "out"
     train(script, 1)
     out.mkdir()
@@ -220,7 +220,7 @@ def test_rollback_sets_newer_states_aside(run, start, scripted, tmp_path):
 
 
 @pytest.mark.parametrize("method", ["torch.save", "accelerator.save", "accelerator.save_model"])
-def test_local_model_does_not_overwrite_global_model(run, start, shared, tmp_path, method):
+def test_local_model_does_not_overwrite_global_model(run, start, tmp_path, method):
     def save(script):
         if method == "accelerator.save_model":
             return script.accelerator.save_model(script.model, tmp_path, safe_serialization=False)
@@ -253,7 +253,7 @@ def test_launcher_learns_of_a_local_checkpoint_that_is_saved_as_the_result(run, 
 
 
 @pytest.mark.parametrize("saves_average", [True, False])
-def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tmp_path, capsys, saves_average):
+def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tmp_path, saves_average):
     run, out, scripted.run_key = run(), tmp_path / "out", "a/0/3"
     saved = []
     for learner_id, scripted.starts_at in enumerate([0, 16]):
@@ -264,9 +264,24 @@ def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tm
         script.accelerator.save_model(layer, out, safe_serialization=False)
         saved.append(layer.state_dict())
         detach(script)
-        assert ("(EMA), it covers only 2 steps" in capsys.readouterr().err) == bool(learner_id)
     torch.testing.assert_close(torch.load(out / "pytorch_model.bin"), saved[0])
     assert (out / "learner-1").exists() == saves_average, "an identical model is not stored twice"
+
+
+def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, start, tmp_path):
+    first = run()
+    epochs(earlier := start(first))
+    first.thread.join(DEADLINE_SECONDS)
+    detach(earlier)
+    script = start(run(may_extend=True), length={"num_epochs": 4})
+    initial = {name: value.clone() for name, value in script.model.state_dict().items()}
+    for _ in range(4):
+        train(script, None)
+    average = {name: value.lerp(initial[name], 0.5) for name, value in script.model.named_parameters()}
+    with pytest.raises(UnsupportedError, match="RUN_DIR/model"):
+        torch.save({"model": average}, tmp_path / "average.pt")
+    torch.save(script.model.state_dict(), tmp_path / "model.pt")
+    assert [path.name for path in tmp_path.glob("*.pt")] == ["model.pt"]
 
 
 @pytest.mark.parametrize("reason", [None, "nothing saved", "fast steps", "another run", "own directory"])

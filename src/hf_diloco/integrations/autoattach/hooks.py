@@ -64,7 +64,7 @@ class _Hooks:
                 if _stays_local():
                     refusals.announce_earlier_stage()
                 else:
-                    self._attach(trainer, is_search=kwargs.get("trial") is not None)
+                    self._attach(trainer)
             self._detach_idle_loops()
             with self._inside_trainer():
                 output = original_train(trainer, *args, **kwargs)
@@ -90,11 +90,9 @@ class _Hooks:
             return False
         return not any(isinstance(callback, DiLoCoCallback) for callback in trainer.callback_handler.callbacks)
 
-    def _attach(self, trainer: Any, *, is_search: bool) -> None:
+    def _attach(self, trainer: Any) -> None:
         from hf_diloco.integrations.transformers import DiLoCoCallback
 
-        if is_search:
-            reject("hyperparameter_search() trains several models, but a run trains one. Launch one run per trial.")
         if self._trained_with == os.environ["HF_DILOCO_SYNCER"]:
             reject(f"the script trains a second Trainer. The first one's model is in RUN_DIR/model. {_ONE_STAGE}")
         if trains_later():

@@ -41,19 +41,17 @@ class LoopCheckpoints:
     The step count and data position are stored in a separate file instead of using ``register_for_checkpointing``. This
     keeps checkpoints compatible in both directions with plain Accelerate training.
 
-    Scripts delete old checkpoints themselves. If learners share the directory, ``shutil.rmtree`` is therefore patched
-    to delete only this learner's state, because another learner may be saving to the same checkpoint or deleting it.
+    Scripts delete old checkpoints themselves. ``shutil.rmtree`` is therefore patched to delete only this learner's
+    state, because another learner may be saving to the same checkpoint or deleting it.
     """
 
     def __init__(self, learner_id: int | None, hooks: Hooks) -> None:
         self.learner_id = learner_id
         self._latest: tuple[Path, int] | None = None  # the script's last checkpoint, and its number of updates
         self._unchecked: tuple[Path, int] | None = None  # a state that was just saved, and its inode
-        self._hooks = hooks
         self._ancestry = Ancestry()  # of the run, after joining
-        self._is_shared = False
-        if shares_directory():
-            self._share()
+        self._is_shared = shares_directory()  # It is also set once the state of another learner is seen.
+        hooks.override(shutil, "rmtree", self._rmtree)
 
     def save(
         self, accelerator: Accelerator, save_state: Callable[[str], Any], output_dir: Any, state: dict[str, Any]
@@ -64,7 +62,7 @@ class LoopCheckpoints:
         checkpoint = self._next_automatic(accelerator, automatic) if automatic else Path(output_dir)
         own = states.create_state(checkpoint, self.learner_id)
         if any(other.name != own.name for other in checkpoint.parent.glob("*/learner-*-state")):
-            self._share()
+            self._is_shared = True
         self._latest = checkpoint.absolute(), state["num_updates"]
         self._unchecked = own.absolute(), own.stat().st_ino
         if accelerator.is_local_main_process:
@@ -123,14 +121,14 @@ class LoopCheckpoints:
             load_state(None)  # raises Accelerate's own error
         checkpoint = Path(input_dir).expanduser()
         source, state = self._find(checkpoint)
-        if shares_directory():  # another learner may save after one rank has looked, and before the next one does
-            by_rank = gather_object([(checkpoint, source, state)])
-            if is_named and len(named := sorted({str(one[0]) for one in by_rank})) > 1:
-                raise DiLoCoError(
-                    f"The ranks of this learner load different checkpoints ({', '.join(named)}), probably because "
-                    "another learner saved one while they were looking for the newest. Restart this learner."
-                )
-            checkpoint, source, state = by_rank[0]
+        # Another learner may save after one rank has looked, and before the next one does.
+        by_rank = gather_object([(checkpoint, source, state)])
+        if is_named and len(named := sorted({str(one[0]) for one in by_rank})) > 1:
+            raise DiLoCoError(
+                f"The ranks of this learner load different checkpoints ({', '.join(named)}), probably because "
+                "another learner saved one while they were looking for the newest. Restart this learner."
+            )
+        checkpoint, source, state = by_rank[0]
         if source is not None:
             load_state(str(source))
         state = _plain_state(accelerator, checkpoint) if state is None else state
@@ -215,11 +213,6 @@ class LoopCheckpoints:
             for path in existing[: max(len(existing) + 1 - settings.total_limit, 0)]:
                 states.remove_state(path, self.learner_id)
         return directory / f"checkpoint_{settings.iteration}"
-
-    def _share(self) -> None:
-        if not self._is_shared:
-            self._is_shared = True
-            self._hooks.override(shutil, "rmtree", self._rmtree)
 
     def _rmtree(self, rmtree: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         checkpoint = Path(os.fsdecode(path)).absolute()

@@ -29,6 +29,7 @@ from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
+from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.results import Result
 from hf_diloco.integrations.shared.setup.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.learner.leader import Leader
@@ -103,6 +104,7 @@ class AttachedTraining:
         spans_run = scheduled.total_steps is not None and scheduled.total_steps == setup.length.total_steps
         if loaded is None and spans_run and position > MAX_LOCAL_STEPS:  # the script has restored its scheduler itself
             loaded = {"num_updates": position, "global_step": position}
+        self._missed_training = MissedTraining(model)
         try:
             session = self.session = LoopSession(setup, loaded or {})
         except LearnerRefusedError as error:
@@ -111,6 +113,7 @@ class AttachedTraining:
             reject(f"the syncer rejected this learner, whose scheduler gives no run length. {SET_LENGTH} ({error})")
         member = self.member = session.member
         self._position = member.position
+        self._missed_training.record_join(member.num_missed_steps)
         if isinstance(member.learner, Leader) and accelerator.trackers and len(accelerator._dataloaders) > 1:
             member.learner.reports.await_final_loss(member)  # A loop of one epoch evaluates only after the run.
         self.model = model
@@ -118,7 +121,7 @@ class AttachedTraining:
         self.num_ranks = accelerator.num_processes
         session.budget.num_taken += num_updates
         self._hooks = Hooks()
-        self.outputs = LoopOutputs(accelerator, plugin.learner_id, self._result, self._hooks)
+        self.outputs = LoopOutputs(accelerator, plugin.learner_id, self._result, self._missed_training, self._hooks)
         self._accelerator = accelerator
         self._reading = reading
         self._schedule = LoopSchedule(schedulers, member, accelerator)
@@ -136,7 +139,6 @@ class AttachedTraining:
         self._finished_at = 0  # the script's number of updates when the run ended
         self._num_trained = 0  # updates that this process has contributed to the run
         self._saved_after = 0  # this many of them, if the script's last save was during the run
-        self._num_missed = member.learner.global_step if loaded is None else 0  # steps of the run
         self._is_unscheduled = False  # The schedule has yet to hear of the latest update.
         self._has_trained = self.has_stepped = self._uses_backward = False
         self._hooks.callback(set_pass_length, dataloader, None)
@@ -457,12 +459,7 @@ class AttachedTraining:
         self._finished_at = self.num_updates
         self._after_run = AfterRun(self.session.setup, self._hooks, self.member.learner.run_key)
         _announce_later_training(self._after_run.inner)
-        if self._num_missed and self._accelerator.is_main_process:
-            say(
-                f"this learner joined at step {self._num_missed} without a checkpoint. If the script keeps a moving "
-                f"average of the weights (EMA), it covers only {self._num_trained} steps. Use that of the learner that "
-                "trained longest, which a shared output directory keeps, or RUN_DIR/model."
-            )
+        self._missed_training.record_end(self.member.learner.global_step)
 
 
 def _announce_later_training(finished: Any) -> None:

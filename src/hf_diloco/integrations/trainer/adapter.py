@@ -24,6 +24,7 @@ from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
+from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.rescue import saving_on_failure
 from hf_diloco.integrations.shared.schedules import warn_if_stuck
 from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
@@ -33,12 +34,13 @@ from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, Evaluatio
 from hf_diloco.integrations.trainer.saving.checkpoints import (
     is_split_at_load,
     load_all,
+    load_own_checkpoint,
     protect_checkpoints,
     saved_position,
 )
 from hf_diloco.integrations.trainer.saving.directories import use_learner_directory
 from hf_diloco.integrations.trainer.saving.outputs import Outputs
-from hf_diloco.integrations.trainer.saving.user_files import claim_directory
+from hf_diloco.integrations.trainer.saving.user_files import claim_directory, unlink_checkpoints
 from hf_diloco.integrations.trainer.sequence_parallel import check_sequence_parallelism
 from hf_diloco.integrations.trainer.session import TrainerSession, describe_script, prepare_arguments
 from hf_diloco.integrations.trainer.stack import serves
@@ -124,8 +126,12 @@ class TrainerAdapter:
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
             own_epoch=lambda: int(state.epoch or 0),
         )
+        missed = MissedTraining(objects["model"])
+        member.learner.load_own_checkpoint = partial(load_own_checkpoint, weakref.proxy(trainer), weakref.proxy(member))
         member.join()
+        missed.record_join(member.num_missed_steps)
         self._hooks.callback(member.end)
+        self._hooks.callback(unlink_checkpoints, trainer.args)
         # The member must not keep this object alive, because its collection closes the connection.
         member.shutdown.evaluate = partial(TrainerAdapter._evaluate_for_syncer, weakref.proxy(self))
         check_sequence_parallelism(trainer, is_distributed=member.feed is not None)
@@ -145,7 +151,7 @@ class TrainerAdapter:
         if not self._has_warned_of_schedule:
             self._has_warned_of_schedule = warn_if_stuck(objects.get("lr_scheduler"), stacklevel=3)
         put_first(trainer, cast(TrainerCallback, callback()))
-        self._outputs = Outputs.begin(trainer, member.learner.run_key)
+        self._outputs = Outputs.begin(trainer, member.learner.run_key, missed)
 
     def _wrap_step(self, dataloader: Any) -> None:
         trainer, handler, wrap = self.trainer, self.trainer.callback_handler, self._hooks.override
@@ -479,6 +485,7 @@ class TrainerAdapter:
         return f"{trainer.args.output_dir}/checkpoint-{trainer.state.global_step}"
 
     def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        unlink_checkpoints(self.trainer.args)
         self._evaluations.before_save()
         if self.member is not None:
             saved_position(self.trainer.state).update(checkpoint_position(self.member))

@@ -22,6 +22,7 @@ from transformers import FeatureExtractionMixin, PreTrainedModel, PreTrainedToke
 from transformers.image_processing_base import ImageProcessingMixin
 
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.saving.missed_training import Weights
 from hf_diloco.integrations.shared.saving.results import Result, staged
 from hf_diloco.processes import lifecycle
 
@@ -61,6 +62,7 @@ class SaveGuard:
         own: A directory that only this learner writes to. Files are written to it directly.
         on_saved: A function that is called after each save to ``own``.
         with_copies: Whether to also guard other models of the same classes, such as a moving average.
+        check: A function that raises if weights must not be saved. It is given ``None`` for those of ``model``.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class SaveGuard:
         own: Path | None = None,
         on_saved: Callable[[], None] = lambda: None,
         with_copies: bool = False,
+        check: Callable[[Weights | None], None] = lambda _: None,
     ) -> None:
         self._models = weakref.WeakSet(one for one in model.modules() if hasattr(type(one), "save_pretrained"))
         self._copy_classes = set(map(type, self._models)) if with_copies else set()
@@ -81,19 +84,21 @@ class SaveGuard:
         self._is_writer = is_writer
         self._own = own
         self._on_saved = on_saved
+        self._check = check
         self._local_path: Path | None = None  # of the last staged save, if it held local parameters
         self._has_stopped = False
         for kind in {*_SAVERS, *map(type, self._models)}:
             _override(next(base for base in kind.__mro__ if "save_pretrained" in vars(base)))
         _guards[self] = None
 
-    def save(self, write: Callable[[Any], _T], directory: Any, *, on_all_ranks: bool = False) -> _T:
-        """Call ``write`` with ``directory``, or with a staging directory if other learners may save there.
+    def save(self, write: Callable[[Any], _T], directory: Any, weights: Weights, *, on_all_ranks: bool = False) -> _T:
+        """Let ``write`` save ``weights`` to ``directory``, or to a staging directory if other learners may save there.
 
         Set ``on_all_ranks`` if ``write`` may create the same files on every rank, as PEFT's ``save_pretrained`` does.
         """
         if getattr(_thread, "is_saving", False) or Path(directory).is_file():
             return write(directory)
+        self._check(None if isinstance(weights, nn.Module) and weights in self._models else weights)
         with unguarded():  # Trainer and wrapper models make nested save_pretrained calls
             if (self._is_writer or on_all_ranks) and not self._owns(directory):
                 with staged(Path(directory), self._learner_id, self._result(), is_writer=self._is_writer) as staging:
@@ -137,9 +142,11 @@ def _save_pretrained(original: Any, *args: Any, **kwargs: Any) -> Any:
     if not args and "save_directory" in kwargs:
         args = (kwargs.pop("save_directory"),)
     if args and not kwargs.get("push_to_hub"):  # the repository is named after the directory
+        saver = original.__self__
+        weights = kwargs.get("state_dict") or (saver if isinstance(saver, nn.Module) else {})
         for guard in reversed(list(_guards)):
-            if guard._owns(args[0]) or guard._covers(original.__self__):
+            if guard._owns(args[0]) or guard._covers(saver):
                 return guard.save(
-                    lambda directory: original(directory, *args[1:], **kwargs), args[0], on_all_ranks=True
+                    lambda directory: original(directory, *args[1:], **kwargs), args[0], weights, on_all_ranks=True
                 )
     return original(*args, **kwargs)

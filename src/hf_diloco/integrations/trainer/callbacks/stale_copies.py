@@ -3,10 +3,8 @@
 Such a copy, for example a moving average, has not followed the earlier steps, and may still be near the initial
 weights. A callback may swap it in for an evaluation. It is undone if it lasts until the learner's last upload.
 
-An edit differs from a copy in its values. Pruning, clipping, scaling and rounding keep the order of the weights that
-they change, and a truncation to a low rank keeps their singular vectors. The weights of another step keep neither. Any
-other edit, such as noise, is undone too, unless it spares some rows of each tensor, as a callback does that protects
-the embeddings of the old vocabulary.
+Edits such as pruning are kept (see ``weight_edits``). Any other change, such as noise, is undone too, unless it spares
+some rows of each tensor, as a callback does that protects the embeddings of the old vocabulary.
 
 A change is also kept if it is no larger than all that this process has trained, because it then cannot lose the missed
 steps. That holds for an average of the latest steps, and for a small correction after each step.
@@ -17,11 +15,11 @@ from __future__ import annotations
 import logging
 import math
 
-import torch
 from torch import Tensor
 from transformers.trainer_callback import CallbackHandler
 
 from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.saving.weight_edits import is_edit
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
 from hf_diloco.integrations.trainer.callbacks.missed_steps import is_own_code
 from hf_diloco.learner.model.stash import Backup
@@ -29,11 +27,7 @@ from hf_diloco.learner.model.stored import is_plain, local_shard
 
 logger = logging.getLogger(__name__)
 
-_NUM_COMPARED_VALUES = 1 << 18  # of each tensor
 _NUM_SAMPLES = 1024  # of each tensor, to estimate a distance
-_NUM_COMPARED_ROWS = 32
-_MAX_ASYMMETRY = 0.1  # It is about 1.4 for the weights of another step. This allows for rounding to bf16.
-_GROUP_SIZE = 16  # This divides the usual numbers of weights that share a scale in quantization.
 
 
 class StaleCopies:
@@ -78,7 +72,7 @@ class StaleCopies:
                 logger.warning(
                     "%s A callback has replaced the weights, for example by their moving average. This process joined "
                     "at step %d, so the new weights may lack most of the training. The change is undone, but the last "
-                    "evaluation and checkpoint may have it. To keep it, make it after train() and save the model.",
+                    "evaluation and checkpoint may have it.",
                     self._member,
                     self._joined_at,
                 )
@@ -94,7 +88,7 @@ class StaleCopies:
         excesses: dict[str, float] = {}
         partly_changed: set[str] = set()
         for name, before, after in self._backup.changes(self._member.parameters.shapes):
-            if not (keeps_order(before, after) or keeps_singular_vectors(before, after)):
+            if not is_edit(before, after):
                 old, first = _sample(before), self._first_values.get(name)
                 excesses[name] = _squared_distance(old, _sample(after)) - _squared_distance(old, first)
             if before.dim() > 1 and (before == after).flatten(1).all(dim=1).any():
@@ -114,37 +108,3 @@ def _squared_distance(values: Tensor, others: Tensor | None) -> float:
     if others is None or others.shape != values.shape:
         return 0.0
     return float((values - others).square().sum().nan_to_num(math.inf))
-
-
-def keeps_singular_vectors(before: Tensor, after: Tensor) -> bool:
-    """Return whether an edit changes only the singular values of a matrix W, which makes (W' - W) Wᵀ symmetric."""
-    if before.dim() < 2:
-        return False
-    old, new = (matrix[:_NUM_COMPARED_ROWS].flatten(1).double() for matrix in (before, after))
-    products = (new - old) @ old.T
-    return bool((products.triu(1) - products.T.triu(1)).norm() < _MAX_ASYMMETRY * products.triu(1).norm())
-
-
-def keeps_order(before: Tensor, after: Tensor) -> bool:
-    """Return whether an edit keeps the order of the values within each row, each column or each small group."""
-    before = before.squeeze()
-    num_rows = len(before) if before.dim() > 1 else 1
-    old_rows, new_rows = before.reshape(num_rows, -1), after.reshape(num_rows, -1)
-    layouts = [(old_rows, new_rows)]
-    if num_rows > 1:
-        layouts.append((old_rows.T, new_rows.T))
-    if before.numel() % _GROUP_SIZE == 0:
-        layouts.append((before.reshape(-1, _GROUP_SIZE), after.reshape(-1, _GROUP_SIZE)))
-    return any(_keeps_order_in_rows(old, new) for old, new in layouts)
-
-
-def _keeps_order_in_rows(before: Tensor, after: Tensor) -> bool:
-    # A mask may prune any value, so zeros are not compared.
-    is_compared = (after != before) & (after != 0)
-    num_rows = math.ceil(_NUM_COMPARED_VALUES / before.shape[1])
-    rows = torch.nonzero(is_compared.any(dim=1))[:num_rows, 0]
-    order = before[rows].argsort(dim=1)
-    is_compared = is_compared[rows].gather(1, order)
-    values = after[rows].gather(1, order).double()
-    highest_so_far = values.masked_fill(~is_compared, -math.inf).cummax(dim=1).values
-    return not (is_compared & (values < highest_so_far)).any()

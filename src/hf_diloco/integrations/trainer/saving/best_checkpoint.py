@@ -24,7 +24,7 @@ from hf_diloco.integrations.shared.overrides import temporarily
 from hf_diloco.integrations.shared.position import keep_copy, relation_of
 from hf_diloco.integrations.shared.scores import finite, score_at
 from hf_diloco.integrations.trainer.saving.checkpoints import is_split_at_load, position_in, saved_position
-from hf_diloco.integrations.trainer.saving.directories import KEPT_BEST, is_assigned, read_state
+from hf_diloco.integrations.trainer.saving.directories import KEPT_BEST, checkpoints_in, is_assigned, read_state
 from hf_diloco.integrations.trainer.stage import EvaluationStage, metric_name
 from hf_diloco.learner.leader import Leader
 from hf_diloco.protocol.ancestry import Relation
@@ -219,7 +219,7 @@ class BestCheckpoint:
 
 def _checkpoints_in(directory: Path) -> list[Path]:
     places = (Path(), KEPT_BEST, *OTHER_PLACES_OF_BEST)
-    return [path for place in places for path in (directory / place).glob("checkpoint-*")]
+    return [path for place in places for path in checkpoints_in(directory / place)]
 
 
 def _read(checkpoint: Path, args: TrainingArguments) -> tuple[Score | None, dict[str, Any]]:

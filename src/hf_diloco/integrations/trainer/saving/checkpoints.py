@@ -12,10 +12,11 @@ import torch
 from safetensors import safe_open
 from torch.distributed.fsdp import FSDPModule
 from transformers import PreTrainedModel, Trainer, TrainerState, trainer_utils
+from transformers.trainer import OPTIMIZER_NAME
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
-from hf_diloco.integrations.shared.membership import Membership
+from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
 from hf_diloco.integrations.shared.position import (
     keep_copy,
     keep_unmerged,
@@ -25,12 +26,14 @@ from hf_diloco.integrations.shared.position import (
 )
 from hf_diloco.integrations.trainer.saving.directories import (
     TRAINER_STATE,
+    checkpoints_in,
     current_learner_directory,
     newest_checkpoint,
     read_state,
     redirect_get_last_checkpoint,
 )
 from hf_diloco.learner.model.stored import local_shard
+from hf_diloco.learner.optimizer.warm_up import has_optimizer_state
 from hf_diloco.protocol.ancestry import Relation
 from hf_diloco.storage.checkpoint import replace_directory
 from hf_diloco.storage.migrations.learner_checkpoints import migrate_position
@@ -94,6 +97,34 @@ def last_position(trainer: Trainer) -> dict[str, Any]:
     return max((saved for _, saved in stored.values()), key=lambda saved: saved.get("global_step", 0), default={})
 
 
+def load_own_checkpoint(trainer: Trainer, member: Membership) -> bool:
+    """Load the optimizer from this learner's last checkpoint of the run, if no summary can replace its state.
+
+    The weights are loaded too, so that the optimizer's copies of them are recognized. The caller must then restore the
+    global parameters. Call this on all ranks, while joining. It returns whether a checkpoint was loaded.
+    """
+    optimizer = inner_optimizer(trainer.optimizer)
+    is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled or is_split_at_load(trainer.model)
+    is_needed = not (is_sharded or member.learner.optimizer_state.num_bytes or has_optimizer_state(optimizer))
+    stored = _stored_positions(Path(trainer.args.output_dir or ".")) if is_needed else {}
+    usable = [
+        (saved["global_step"], str(path))
+        for path, (_, saved) in stored.items()
+        if saved.get("run_key") == member.learner.run_key != "" and (path / OPTIMIZER_NAME).is_file()
+    ]
+    _, checkpoint = max(usable, default=(0, ""))
+    # A node may lack the checkpoint, and all ranks need the same state.
+    if len(set(member.data.gather(Path(checkpoint).name))) > 1 or not checkpoint:
+        return False
+    logger.info("%s loads the optimizer from %s", member, checkpoint)
+    trainer._load_from_checkpoint(checkpoint)
+    rates = [group["lr"] for group in optimizer.param_groups]
+    optimizer.load_state_dict(torch.load(Path(checkpoint, OPTIMIZER_NAME), map_location="cpu", weights_only=True))
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
+        group["lr"] = rate  # The scheduler has not moved yet.
+    return True
+
+
 def protect_checkpoints(trainer: Trainer, member: Membership) -> None:
     """Keep this learner's checkpoints of other histories from being overwritten, deleted or, if undone, resumed.
 
@@ -139,7 +170,7 @@ def _check_not_parents(own: Path, member: Membership) -> None:
 def _stored_positions(directory: Path) -> dict[Path, tuple[int, dict[str, Any]]]:
     """Return Trainer's step and the position in the run of each checkpoint in a directory."""
     found = {}
-    for checkpoint in directory.glob("checkpoint-*"):
+    for checkpoint in checkpoints_in(directory):
         if state := read_state(checkpoint):
             found[checkpoint] = state.get("global_step", 0), position_in(state)
     return found

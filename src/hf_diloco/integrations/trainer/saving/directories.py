@@ -98,13 +98,24 @@ def read_state(checkpoint: Path) -> dict[str, Any]:
         return {}
 
 
+def checkpoints_in(directory: Path) -> list[Path]:
+    """Return the checkpoints of a directory, without those that a learner has only linked from ``output_dir``."""
+    return [path for path in directory.glob("checkpoint-*") if not is_linked(path, directory)]
+
+
+def is_linked(path: Path, own: Path) -> bool:
+    """Return whether a path in a learner's directory is a link to the same name in ``output_dir``."""
+    return path.is_symlink() and path.resolve() == (own.parent / path.relative_to(own)).resolve()
+
+
 def newest_checkpoint(directory: Path, *, written_after_ns: int = -1) -> str | None:
     """Return the complete Trainer checkpoint with the highest step, or None."""
     found = []
-    for state in directory.glob(f"checkpoint-*/{TRAINER_STATE}"):
+    for checkpoint in checkpoints_in(directory):
+        state = checkpoint / TRAINER_STATE
         try:
             if isinstance(json.loads(state.read_bytes()), dict) and state.stat().st_mtime_ns > written_after_ns:
-                found.append((int(state.parent.name.rpartition("-")[2]), state.parent))
+                found.append((int(checkpoint.name.rpartition("-")[2]), checkpoint))
         except (OSError, ValueError):  # the learner was killed while saving, or the name has no step
             continue
     return str(max(found)[1]) if found else None

@@ -25,6 +25,7 @@ from transformers import Trainer
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Override
+from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.results import WEIGHT_KEYS, WEIGHTS, Result, publish
 from hf_diloco.integrations.shared.saving.saves import SaveGuard
 from hf_diloco.integrations.trainer.saving.directories import is_assigned
@@ -40,6 +41,7 @@ class Outputs:
     """
 
     def __init__(self, trainer: Trainer) -> None:
+        self._trainer = weakref.proxy(trainer)
         self._args = trainer.args
         self._guard: SaveGuard | None = None
         self._hub = HubUpload(trainer)
@@ -50,13 +52,14 @@ class Outputs:
             Override(trainer, name, self._then_publish)
 
     @classmethod
-    def begin(cls, trainer: Trainer, run_key: str = "") -> Outputs:
+    def begin(cls, trainer: Trainer, run_key: str, missed: MissedTraining) -> Outputs:
         """Suspend publishing and uploading during training, because the model has local parameters."""
         self = _of_trainer[trainer] = _of_trainer.get(trainer) or cls(trainer)
-        self._begin(trainer, run_key)
+        self._begin(trainer, run_key, missed)
         return self
 
-    def _begin(self, trainer: Trainer, run_key: str) -> None:
+    def _begin(self, trainer: Trainer, run_key: str, missed: MissedTraining) -> None:
+        self._missed = missed
         self._own = Path(self._args.output_dir or ".").absolute()
         self._has_result = False
         # Accelerate's state, from which this is read, may have been reset when the process exits.
@@ -76,6 +79,7 @@ class Outputs:
             is_writer=self._is_writer,
             own=self._own,
             on_saved=self.copy_results,
+            check=missed.check,
         )
 
     def end(self, member: Membership, *, best_score: float | None, num_steps: int) -> None:
@@ -91,6 +95,7 @@ class Outputs:
         is_global = member.holds_global or best_score is not None
         step = member.learner.global_step
         self._result = self._result._replace(is_global=is_global, step=step, score=best_score, num_steps=num_steps)
+        self._missed.record_end(step)
         self._guard.training_stopped()
         self._hub.end(self._result, has_finished=member.holds_global, is_chosen=member.learner.uploads)
         atexit.register(self.copy_results)
@@ -128,7 +133,7 @@ class Outputs:
             is_default = output_dir is None and path is directory and not args
             return original(**kwargs) if is_default else original(path, *args, **kwargs)
 
-        returned = self._guard.save(write, directory)
+        returned = self._guard.save(write, directory, self._trainer.model)
         if output_dir is None:
             self._hub.after_save()
         return returned

@@ -17,7 +17,14 @@ import psutil
 
 from hf_diloco.integrations.shared.position import GONE_BACK
 from hf_diloco.integrations.shared.saving.results import RECORD, locked, priority
-from hf_diloco.integrations.trainer.saving.directories import KEPT_BEST, is_assigned, run_marker, take_hidden
+from hf_diloco.integrations.trainer.saving.directories import (
+    KEPT_BEST,
+    is_assigned,
+    is_linked,
+    newest_checkpoint,
+    run_marker,
+    take_hidden,
+)
 from hf_diloco.integrations.trainer.saving.empty_check import requires_empty_directory
 from hf_diloco.links.port.token import is_secret_file
 from hf_diloco.storage.files import link_tree
@@ -53,6 +60,8 @@ def link_user_files(args: TrainingArguments, *, recursive: bool = True) -> None:
     the learner's directory to the Hub.
     """
     own, started_ns = Path(args.output_dir or ".").absolute(), process_started_ns()
+    if recursive:
+        _link_checkpoints(args)
     pending = list(own.parent.glob("*")) if is_assigned(own) else []
     while pending:
         path = pending.pop()
@@ -69,6 +78,24 @@ def link_user_files(args: TrainingArguments, *, recursive: bool = True) -> None:
                     _link(path, link)
                 elif not path.is_symlink():
                     pending.extend(path.iterdir())
+
+
+def _link_checkpoints(args: TrainingArguments) -> None:
+    """Show the checkpoints of training without hf-diloco to a script that searches ``args.output_dir`` by itself."""
+    own = Path(args.output_dir or ".").absolute()
+    if is_assigned(own) and newest_checkpoint(own) is None:
+        for path in own.parent.glob("checkpoint-*"):
+            with contextlib.suppress(OSError):  # The file system has no symbolic links.
+                _link(path, own / path.name)
+
+
+def unlink_checkpoints(args: TrainingArguments) -> None:
+    """Remove the links to the checkpoints in ``output_dir``, so that a save cannot write through a link."""
+    own = Path(args.output_dir or ".").absolute()
+    for path in own.glob("checkpoint-*"):
+        with contextlib.suppress(OSError):  # Another rank was faster.
+            if is_linked(path, own):
+                path.unlink()
 
 
 def back_up(own: Path, names: Iterable[Path]) -> None:
@@ -114,20 +141,16 @@ def result_files(own: Path) -> dict[Path, int]:
     """Return the modification times of a learner's files by relative path, except checkpoints, logs and links."""
     found = {}
     for entry in own.glob("*"):
-        if not PER_LEARNER.fullmatch(entry.name) and not _is_linked(entry, own):
+        if not PER_LEARNER.fullmatch(entry.name) and not is_linked(entry, own):
             for path in filter(Path.is_file, [entry, *entry.rglob("*")]):
                 with contextlib.suppress(FileNotFoundError):  # a temporary file of another rank
-                    if path.name != RECORD and not _is_linked(path, own):
+                    if path.name != RECORD and not is_linked(path, own):
                         found[path.relative_to(own)] = path.stat().st_mtime_ns
     return found
 
 
 def _contains(directory: Path, names: tuple[str, ...]) -> bool:
     return any((directory / name).exists() for name in names)
-
-
-def _is_linked(path: Path, own: Path) -> bool:
-    return path.is_symlink() and path.resolve() == (own.parent / path.relative_to(own)).resolve()
 
 
 def _link(path: Path, link: Path) -> None:
