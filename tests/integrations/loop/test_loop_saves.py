@@ -268,12 +268,16 @@ def test_late_learner_does_not_replace_a_longer_average(run, start, scripted, tm
     assert (out / "learner-1").exists() == saves_average, "an identical model is not stored twice"
 
 
-def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, start, tmp_path):
+def test_restarted_loop_cannot_save_an_average_that_lacks_the_missed_steps(run, accelerator, tmp_path):  # noqa: F811
+    def start(run, num_epochs):
+        own = accelerator(run, length={"num_epochs": num_epochs})
+        return Script(own, lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 30))
+
     first = run()
-    epochs(earlier := start(first))
+    epochs(earlier := start(first, 3))
     first.thread.join(DEADLINE_SECONDS)
     detach(earlier)
-    script = start(run(may_extend=True), length={"num_epochs": 4})
+    script = start(run(may_extend=True), 4)
     initial = {name: value.clone() for name, value in script.model.state_dict().items()}
     for _ in range(4):
         train(script, None)
