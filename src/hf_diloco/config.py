@@ -191,7 +191,7 @@ class DiLoCoPlugin(_PrivateState):
         self.syncer = self.syncer.strip()
         split_address(self.syncer)
         if self.learner_id is None:
-            _from_integrations("shared.unattached:watch").start()
+            _from_integrations("shared.setup.unattached:watch").start()
         require(self, "learner_id", self.learner_id is None or self.learner_id >= 0, "at least 0")
         require(self, "num_shards", self.num_shards is None or self.num_shards >= 1, "at least 1")
 
@@ -223,7 +223,7 @@ class DiLoCoPlugin(_PrivateState):
         Example:
             >>> DiLoCoPlugin(num_epochs=3).attach(accelerator)
         """
-        _from_integrations("shared.variables:check_variables")(self)
+        _from_integrations("shared.setup.variables:check_variables")(self)
         if self.syncer:
             attach = _from_integrations("loop.attached:attach")
             attach(
@@ -233,7 +233,7 @@ class DiLoCoPlugin(_PrivateState):
     def _resolve_learner_id(self) -> int:
         """Return the id of a learner that has a syncer, and request it if necessary."""
         if self.learner_id is None:
-            _from_integrations("shared.learner_id:assign_learner_id")(self)
+            _from_integrations("shared.setup.learner_id:assign_learner_id")(self)
         assert self.learner_id is not None
         return self.learner_id
 
