@@ -168,6 +168,14 @@ def test_reset_without_a_summary_only_drops_state_that_is_not_finite(scale, num_
     assert process.train(1).num_steps() == num_steps
 
 
+def test_reset_keeps_the_settings_that_an_optimizer_stores_in_its_state():
+    process = Process().train(2, math.nan)
+    weight = process.weights["matrix"]
+    process.optimizer.state[weight] |= {"use_muon": True, "lr_factor": 0.5}
+    process.state.reset(None)
+    assert process.optimizer.state[weight] == {"use_muon": True, "lr_factor": 0.5}
+
+
 def with_nan(summary, first_byte):
     return summary.index_fill(0, torch.arange(first_byte, first_byte + 8), 255)
 

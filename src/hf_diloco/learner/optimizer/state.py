@@ -206,11 +206,16 @@ class OptimizerState:
 
 
 def _forget_broken_state(optimizer: Any) -> None:
-    """Delete optimizer state that contains NaN or inf, so that it does not corrupt the restored model."""
+    """Delete optimizer state that contains NaN or inf, so that it does not corrupt the restored model.
+
+    The next step creates the tensors and the count again. Other entries may be settings, such as Muon's ``use_muon``.
+    """
     state = getattr(optimizer, "state", {})
-    for parameter in list(state):
-        if any(torch.is_tensor(value) and not is_finite(value) for value in state[parameter].values()):
+    for parameter, entries in list(state.items()):
+        if any(torch.is_tensor(value) and not is_finite(value) for value in entries.values()):
             del state[parameter]
+            if kept := {key: value for key, value in entries.items() if key != "step" and not torch.is_tensor(value)}:
+                state[parameter] = kept
 
 
 def _adam_groups(optimizer: Any) -> Iterator[AdamGroup]:
