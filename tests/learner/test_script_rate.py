@@ -29,7 +29,7 @@ def cycles(step):
 class Process:
     """A script with two parameter groups. The second has half the rate of the first."""
 
-    def __init__(self, limit, learner_id, curve, *, peak=0.1, first_step=0, is_late=False):
+    def __init__(self, limit, learner_id, curve, *, peak=0.1, first_step=0, is_late=False, has_scheduler=False):
         self._limit, self._learner_id, self._curve, self._peak, self._step = limit, learner_id, curve, peak, first_step
         self._weights = [torch.zeros((), dtype=torch.float64) for _ in range(2)]
         self._optimizer = torch.optim.SGD([{"params": [weight]} for weight in self._weights], peak)
@@ -37,7 +37,7 @@ class Process:
         self._scaling.begin(1.0)
         limit.forget(learner_id)
         self._scaling.script_rate.begin(
-            lambda: False, limit.value, is_late=is_late, has_resumed=first_step > 0, is_first_rank=True
+            lambda: has_scheduler, limit.value, is_late=is_late, has_resumed=first_step > 0, is_first_rank=True
         )
 
     def step(self):
@@ -162,3 +162,24 @@ def test_warm_up_of_an_optimizer_without_hooks_is_not_taken_for_the_scripts_rate
 def test_adafactor_that_restarts_its_own_schedule_is_named(caplog, lr):
     warm_up(Adafactor([torch.zeros(1)], lr=lr, relative_step=lr is None))
     assert ("Adafactor computes its learning rate" in caplog.text) == (lr is None)
+
+
+def test_scheduler_that_is_not_yet_in_its_place_is_limited_by_the_runs_rate(limit, caplog):
+    def rates_of(process, num_awaiting_steps, num_steps):
+        script_rate = process._scaling.script_rate
+        script_rate.awaits_scheduler = True
+        first = process.train(num_awaiting_steps)
+        script_rate.awaits_scheduler = False
+        return first + process.train(num_steps - num_awaiting_steps)
+
+    def falling(step):
+        return 0.97**step
+
+    assert rates_of(Process(limit, 0, falling, has_scheduler=True), 2, 100) == pytest.approx(
+        list(map(falling, range(100)))
+    )
+    restarted = Process(
+        limit, 1, lambda step: falling(step if step < 2 else 100 + step), is_late=True, has_scheduler=True
+    )
+    assert rates_of(restarted, 2, 3) == pytest.approx([falling(99), falling(99), falling(102)], rel=0.06)
+    assert not caplog.text

@@ -76,6 +76,7 @@ class LoopSchedule:
         self._is_trusted = False
         self._followed: list[Any] = []
         member.followed_schedulers = self._followed_schedulers
+        member.learner.script_rate.awaits_scheduler = bool(schedulers)
 
     def trust(self) -> None:
         """Skip the detection of per-step schedulers, and synchronize all schedulers with the global step now."""
@@ -91,7 +92,7 @@ class LoopSchedule:
             self._followed = self._stepped_schedulers()
             self.per_step = list(map(ScheduleFollower, self._followed))
         position = self._member.position
-        if self.num_updates > 1 or self._is_trusted:
+        if self.num_updates > 1 or self._is_trusted or not self.per_step:
             self.follow()
         elif implied_by_hand or not position.is_by_epochs:
             # `if step % n == 0` makes the first update a short one, so the observed accumulation may be too small.
@@ -113,5 +114,6 @@ class LoopSchedule:
 
     def follow(self) -> None:
         """Set the per-step schedulers to the current step of the run."""
+        self._member.learner.script_rate.awaits_scheduler = False
         for follower in self.per_step:
             follower.follow(self._member.position.script_step)

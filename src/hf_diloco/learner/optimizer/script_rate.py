@@ -8,6 +8,9 @@ and a process that joins later stays below the lowest offer until its own rate g
 rate, and a schedule that rises again after falling has none. Limits are multiples of the rate that the optimizer was
 created with, so a script that is restarted with another peak keeps the ratio.
 
+A loop may have to take two steps before it is known how its scheduler counts them. Its learners offer the scheduled
+rate too, which limits only those steps of a later process.
+
 A script can also compute its rate from ``recipe_step``. That explains a change only if it has read the step since the
 previous rate, because it may read it for another purpose, such as a log. Only rank 0 may do so, so reading the step
 affects the warning and the offer, but never whether a limit applies.
@@ -32,10 +35,13 @@ class ScriptRate:
 
     Attributes:
         offer: The limit that this process proposes, or None while it may be behind the run.
+        awaits_scheduler: Whether the script has a scheduler that is yet to be moved to the run's position.
     """
 
     def __init__(self) -> None:
         self.offer: float | None = None
+        self.awaits_scheduler = False
+        self._has_awaited_scheduler = False
         self._follows_run: Callable[[], bool] = lambda: True
         self._is_late = False
         self._ignored_limit = NO_RATE_LIMIT
@@ -73,7 +79,13 @@ class ScriptRate:
         previous, self._previous = self._previous, rate
         has_read_step, self._has_read_step = self._has_read_step, False
         self._num_steps += 1
+        has_limit = self._is_late and limit not in (NO_RATE_LIMIT, self._ignored_limit)
+        if self.awaits_scheduler:
+            self._has_awaited_scheduler = True
+            return limit / rate if has_limit and rate > limit else 1.0
         if self._follows_run():
+            if self._has_awaited_scheduler:
+                self.offer = max(rate, _MIN_LIMIT)
             return 1.0
         # A script that sets the rate after each step takes the first one at the optimizer's initial rate.
         if self._num_steps > 2 and not math.isclose(rate, previous):
@@ -83,8 +95,7 @@ class ScriptRate:
                 self._warn_of_change()
                 self._follows_own_count = True
 
-        has_limit = self._is_late and not self._is_cyclic and limit not in (NO_RATE_LIMIT, self._ignored_limit)
-        if has_limit and rate > limit:
+        if has_limit and not self._is_cyclic and rate > limit:
             self.offer = None
             self._announce_limit()
             return limit / rate
