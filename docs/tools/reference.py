@@ -75,7 +75,7 @@ def _settings() -> Iterator[str]:
     )
     yield (
         "See also [`HF_DILOCO_DISTRIBUTE_DATA`](data.md#training-without-distribution), "
-        "[`HF_DILOCO_SAME_DATA`](data.md#seed-every-split-and-shuffle), "
+        "[`HF_DILOCO_OWN_DATA` and `HF_DILOCO_SAME_DATA`](data.md#seed-every-split-and-shuffle), "
         "[`HF_DILOCO_RUN_DATE`](support.md#differences-between-machines), "
         "[`HF_DILOCO_PROXY` and `HF_DILOCO_ADDRESS_FILE`](network.md), "
         "[`HF_DILOCO_SYNCER_SECRET`](network.md#security), "

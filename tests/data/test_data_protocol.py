@@ -15,6 +15,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol.ancestry import Ancestry, Fork
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.wait_reason import Wait, WaitReason
+from hf_diloco.syncer.learners.data_differences import dataset_differences
 
 pytestmark = pytest.mark.fast
 
@@ -190,12 +191,11 @@ def test_per_learner_dataset_is_resumed_or_reported_as_unread(returns):
     first, other = world.data.coverage()
     assert (first.num_trained, other.learner_ids) == (100, (1,))
     if returns:
-        assert (other.num_trained, world.warnings[1:]) == (100, [])
+        assert (other.num_trained, world.warnings) == (100, [])
         assert other.num_repeated <= SYNC_EVERY * BATCH
     else:
         assert 0 < other.num_trained == 100 - other.num_unread < 50
-        assert f"{other.num_unread} examples of learners [1] were left unread" in world.warnings[1]
-    assert "Learner 1 has a different training set than learner 0" in world.warnings[0]
+        assert f"{other.num_unread} examples of learners [1] were left unread" in world.warnings[0]
 
 
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
@@ -246,8 +246,12 @@ def test_only_reader_gets_an_hour_from_the_resume_of_the_run():
 def test_mismatched_data_is_rejected(change, reason):
     world = make_world(size=9)
     world.run()
-    assert world.data.rejection_reason(0, hello("again", world.spec._replace(step_size=8, seed=5))) is None
-    assert reason in world.data.rejection_reason(0, hello("again", world.spec._replace(**change)))
+    assert not differences(world, hello("again", world.spec._replace(step_size=8, seed=5)))
+    assert reason in differences(world, hello("again", world.spec._replace(**change)))[0].text
+
+
+def differences(world, greeting):
+    return list(dataset_differences(world.run_spec, world.data, 0, greeting, {}))
 
 
 SPANS = st.tuples(st.integers(0, 20), st.integers(0, 20))
@@ -277,5 +281,5 @@ def test_dataset_is_recognized_by_its_legacy_fingerprint():
     world = make_world(size=9)
     world.run()
     renamed = hello("again", world.spec._replace(dataset="new", alias=world.spec.dataset))
-    assert world.data.rejection_reason(0, renamed) is None
+    assert not differences(world, renamed)
     assert world.data.join(0, renamed, has_started=True).spec.dataset == world.spec.dataset

@@ -4,7 +4,7 @@ import random
 from itertools import product
 
 import pytest
-from data_world import World, hello, sharded
+from data_world import World, sharded
 
 from hf_diloco.protocol.data_records import DataSpec
 
@@ -112,7 +112,7 @@ def test_run_stops_at_the_limit_and_continues_once_the_data_is_fixed():
     world = make_world("sequential", max_quarantined=0)
     poison(world, 100)
     world.run(until=40)
-    assert "max_quarantined=0" in world.refusals[0] == world.data.rejection_reason(0, hello("again", world.spec))
+    assert "max_quarantined=0" in world.refusals[0] == world.data.stop_reason
     poison(world, None)
     world.crash(0.1)
     world.after(1, world.start, 0, 0.25)

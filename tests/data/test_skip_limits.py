@@ -26,7 +26,7 @@ def report_rows(world, *counts):
     world.data.join(0, greeting, has_started=True)
     step = StepData(1, ((0, 1),), rows=tuple(RowCount(*count, "a.parquet", "TypeError") for count in counts))
     world.data.take(0, DataReport(first_record=0, steps=(step,)), world.rounds, 0.0)
-    return world.data.rejection_reason(0, greeting)
+    return world.data.stop_reason
 
 
 def test_rows_count_once_although_learners_and_the_syncer_restart(tmp_path):

@@ -73,7 +73,7 @@ class Run:
         launcher: Sequence[object] = (),
         **options: Any,
     ) -> Process:
-        environment = self.learner_environment(learner_id, token)
+        environment = self.learner_environment(learner_id, token) | {"HF_DILOCO_OWN_DATA": "1"}
         options = {"data_seed": learner_id, **options}
         name = name or f"learner-{learner_id}"
         learner = start_script(self.path, name, environment, script=self._script, launcher=launcher, **options)

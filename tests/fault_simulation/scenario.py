@@ -41,7 +41,7 @@ class Scenario:
     stands_for: int = 0  # the number of parameters on an accelerator whose limits the learners have
     rate_factor: float = 0.5  # for `problem`; at 1, an ordinary boosted merge of a whole interval overshoots
     is_calm: bool = False  # nothing fails: learners only come, go and slow down, and the run is stopped
-    has_other_arguments: bool = False  # each learner has a learning rate and a weight decay of its own
+    restores_other_rates: bool = False  # the checkpoints of each site hold another learning rate and weight decay
     has_second_corpus: bool = False  # site 1 has a dataset of its own
     replacement_chance: float = 0.0  # that a learner restarts with a new id and an empty disk
     rejection_chance: float = 0.0  # that the syncer rejects a sound update of a departing learner
@@ -124,7 +124,7 @@ def draw_scenario(seed: int) -> Scenario:
         settings={name: value for name, value in settings.items() if value is not None},
         stands_for=_draw_size(seed),
         is_calm=is_calm,
-        has_other_arguments=rng.random() < 0.5,
+        restores_other_rates=rng.random() < 0.5,
         has_second_corpus=data == "table" and not has_bad_example and rng.random() < 0.25,
         replacement_chance=0.0 if seed in _SEEDS_WITHOUT_REPLACEMENTS else rng.choice([0.0, 0.5, 0.5, 1.0]),
         rejection_chance=0.0 if seed in _SEEDS_WITHOUT_REPLACEMENTS else _draw_rejection_chance(seed),

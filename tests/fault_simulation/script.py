@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from unittest import mock
 
 import datasets
 import torch
@@ -149,9 +151,10 @@ class Script:
         self.final_model = None
         model, state = self._load()
         saved = saved_position(state)
-        peak = 3.0**self.site if self.scenario.has_other_arguments else 1.0
         self._schedule_steps = num_steps = self._own_steps(saved)
-        self._optimizer = AdamW(model, lr=peak, weight_decay=peak)
+        self._optimizer = AdamW(model, lr=1.0, weight_decay=1.0)
+        if self.scenario.restores_other_rates and saved["global_step"]:
+            self._optimizer.param_groups[0].update(lr=3.0**self.site, weight_decay=3.0**self.site)
         self._scheduler = LambdaLR(self._optimizer, lambda step: shape(step / num_steps))
         script = JoiningScript(
             total_steps=num_steps,
@@ -164,13 +167,14 @@ class Script:
             recipe_position=recipe_position(saved),
             work_record=saved.get("work", ""),
         )
-        member = membership.Membership(
-            model,
-            DiLoCoPlugin(syncer=self.job.address, learner_id=self.learner_id, token="ab" * 32),
-            script,
-            is_training=lambda _: True,
-            source=None if self.scenario.data == "own" else lambda group: self._source(saved),
-        )
+        with mock.patch.dict(os.environ, HF_DILOCO_OWN_DATA=str(self._has_second_corpus)):
+            member = membership.Membership(
+                model,
+                DiLoCoPlugin(syncer=self.job.address, learner_id=self.learner_id, token="ab" * 32),
+                script,
+                is_training=lambda _: True,
+                source=None if self.scenario.data == "own" else lambda group: self._source(saved),
+            )
         self.job.clocks.append(member.learner.clock)
         member.join()
         self._report(member)
@@ -339,9 +343,12 @@ class Script:
             shutil.rmtree(old)
         return str(path)
 
+    @property
+    def _has_second_corpus(self) -> bool:
+        return self.scenario.has_second_corpus and self.site == 1
+
     def _source(self, saved: dict[str, Any]) -> Source:
-        is_second = self.scenario.has_second_corpus and self.site == 1
-        return resumed(_describe_data(self.scenario, is_second), saved, self.job.num_epochs)
+        return resumed(_describe_data(self.scenario, self._has_second_corpus), saved, self.job.num_epochs)
 
 
 @lru_cache(2)  # fingerprinting the same data in every process would take a tenth of the time

@@ -110,7 +110,9 @@ def test_rollback_restores_data_position(run):
 
 
 @pytest.mark.filterwarnings("ignore:training ended early")
-def test_rolled_back_run_waits_for_a_reader_of_each_dataset(run):
+def test_rolled_back_run_waits_for_a_reader_of_each_dataset(run, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
+
     class Stop(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             control.should_training_stop = True

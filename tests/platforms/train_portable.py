@@ -36,7 +36,7 @@ def train_with_trainer(model, rows, output):
 def train_in_loop(model, rows, output):
     accelerator = Accelerator(cpu=True)
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=5e-5))
-    with DiLoCo(accelerator, model, optimizer, total_steps=NUM_STEPS) as diloco:
+    with DiLoCo(accelerator, model, optimizer, total_steps=NUM_STEPS, distribute_data=False) as diloco:
         for batch in torch.utils.data.DataLoader(rows, batch_size=8, shuffle=True):
             pace(diloco.global_step)
             accelerator.backward(model(**batch).loss)

@@ -119,13 +119,13 @@ def length_of_learner(job: Job) -> Expected:
 
 
 def scaled_rate(job: Job) -> Expected:
-    """Change the rate of a run, after a learner with another one has been made to use the run's."""
+    """Change the rate of a run, after a learner with another one has been refused."""
     (machine,) = job.scenario.machines
     job.start()
     job.wait_until(lambda: len(job.steps) > 4)
     job.scripts[-1].kill()
     job.join(machine, replace(machine.recipe, peak_rate=machine.recipe.peak_rate / 2))
-    _read(job, "resume the run with --lr-scale FACTOR")
+    _read(job, "resume the run with --lr-scale 0.5")
     _stop(job)
     job.outputs = job.outputs.with_name("new-outputs")
     job.start_syncer(lr_scale=0.5)

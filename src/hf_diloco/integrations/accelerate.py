@@ -127,7 +127,7 @@ class DiLoCo:
             optimizer=optimizer,
             dataloader=dataloader,
             length=length,
-            distributes=wants_distribution(distribute_data) and dataloader is not None and not manages_data,
+            distributes=wants_distribution(distribute_data) and not manages_data,
             scheduler=scheduler,
             phases=phases,
             processing_class=processing_class,

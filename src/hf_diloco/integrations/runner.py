@@ -25,7 +25,9 @@ _PROGRAM_OPTIONS = ("training_script", "training_script_args", "module", "no_pyt
 
 def find_target(argv: Sequence[str]) -> Target:
     """Parse the training command, expanding ``{learner_id}``. Exit with an error if the program does not exist."""
-    if learner_id := os.environ.get("HF_DILOCO_LEARNER_ID"):
+    learner_id = os.environ.get("HF_DILOCO_LEARNER_ID")
+    if learner_id and any(LEARNER_ID_PLACEHOLDER in word for word in argv):
+        os.environ.setdefault("HF_DILOCO_OWN_DATA", "1")  # The argument may name the learner's data.
         argv = [word.replace(LEARNER_ID_PLACEHOLDER, learner_id) for word in argv]
     try:
         return Target.parse(argv)

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hf_diloco.core.scalars import plain
-from hf_diloco.data.leases.declaration import SAME_DATA
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -45,6 +44,7 @@ class JoiningScript:
 
     # `Membership` derives the remaining fields.
     source: Source | None = None  # The training data, if the syncer distributes it
+    why_undivided: str = ""  # Why it cannot, unless the user has turned distribution off
     num_shards: int | None = None  # The number of shards, if the script has called `shard_dataset`
     files: Mapping[str, bytes] = field(default_factory=dict)  # The config and tokenizer files to export
     training: TrainingSpec | None = None
@@ -67,9 +67,9 @@ def frozen_of(parameters: ModelParameters) -> tuple[FrozenTensor, ...] | None:
     return tensors if len(tensors) <= _MAX_FROZEN_TENSORS else None
 
 
-def declares_same_data() -> bool:
-    """Return the value of ``HF_DILOCO_SAME_DATA``. Raise ``ConfigError`` if it is not a boolean."""
-    text = os.environ.get(SAME_DATA) or "0"
+def is_declared(variable: str) -> bool:
+    """Return the value of a variable that is off by default. Raise ``ConfigError`` if it is not a boolean."""
+    text = os.environ.get(variable) or "0"
     if text.lower() not in ("1", "true", "0", "false"):
-        raise ConfigError(f"{SAME_DATA}={text!r} is not a boolean. Set it to 1 or 0.")
+        raise ConfigError(f"{variable}={text!r} is not a boolean. Set it to 1 or 0.")
     return text.lower() in ("1", "true")

@@ -20,12 +20,13 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.device_copies import Download
 from hf_diloco.core.fragments import Fragment
 from hf_diloco.data.leases.cursor import DataCursor
+from hf_diloco.data.leases.declaration import OWN_DATA, SAME_DATA
 from hf_diloco.errors import DiLoCoWarning, UndeliveredWorkError, UnsupportedError
 from hf_diloco.learner.auxiliary.loading import request_for
 from hf_diloco.learner.auxiliary.sender import AuxiliarySender
 from hf_diloco.learner.base_offer import has_offer
 from hf_diloco.learner.data.client import DataClient
-from hf_diloco.learner.description import JoiningScript, declares_same_data, frozen_of, traits_of
+from hf_diloco.learner.description import JoiningScript, frozen_of, is_declared, traits_of
 from hf_diloco.learner.exchange import Exchange
 from hf_diloco.learner.joining import JoinTimeout, WaitLog, announce_join, check_healed, rpc_link, send_files, supply
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -106,7 +107,9 @@ class Leader(Rank):
             held=(),
             apply_lag_steps=self._ranks.lag_steps,
             data=data,
-            declares_same_data=declares_same_data(),
+            why_undivided=script.why_undivided,
+            has_own_data=is_declared(OWN_DATA) or script.num_shards is not None,
+            declares_same_data=is_declared(SAME_DATA),
             bookmark=script.source.bookmark if script.source else "",
             resumed_at=script.resumed_at,
             recipe_position=script.recipe_position,

@@ -3,7 +3,7 @@
 A learner describes its optimizer in a :class:`TrainingSpec` when it joins. The syncer answers with a :class:`Schedule`,
 and replaces it whenever it is outdated. Runs store both by the order of their fields, so new fields go last.
 
-After a rollback, a branch or a change of length, the first learner to start sets the optimizer settings again.
+After a rollback, a branch or a change of length, the first learner to start sets the schedule again.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ class TrainingSpec(NamedTuple):
     curve: tuple[float, ...] = ()  # shares of the peak rate, evenly spaced over that decay or after the warm-up
     uses_muon: bool = False  # for at least one parameter group
     optimizer_label: str = ""  # Unlike `optimizer`, this names the variant, in which learners may differ.
+    script_rate: float = 0.0  # The optimizer was created with this rate. Unlike `peak_rates`, no checkpoint changes it.
+    num_steps: int = 0  # The script's own length
 
 
 class StepSpec(NamedTuple):

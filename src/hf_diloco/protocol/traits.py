@@ -1,4 +1,4 @@
-"""The records in which a learner describes its model and its machine. ``syncer/learners/differences.py`` compares them.
+"""The records in which a learner describes its model and its machine. ``syncer/learners/admission.py`` compares them.
 
 Checkpoints store these records by the order of their fields, so new fields go last.
 """
@@ -13,6 +13,7 @@ TraitKind = Literal[
 ]  # fmt: skip
 HalfDtype = Literal["bfloat16", "float16"]
 CHECKPOINT_TRAIT = "the checkpoint"
+WEIGHTS_TRAIT = "the digest of the checkpoint's files"
 
 
 class Trait(NamedTuple):

@@ -23,6 +23,7 @@ from hf_diloco.protocol.discard_reason import DiscardReason
 from hf_diloco.protocol.messages import DataReport, RoundId, Version, WeightsId
 from hf_diloco.protocol.recipe_batch import RecipeBatch
 from hf_diloco.protocol.schedule import Schedule, TrainingSpec
+from hf_diloco.protocol.traits import Trait
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore, periodic_score
 from hf_diloco.storage.migrations.events import migrate_event
 
@@ -327,11 +328,12 @@ class Reset(Event, kw_only=True, tag="reset"):
 
 
 class Training(Event, kw_only=True, tag="training"):
-    """Records the optimizer settings that the learners share from now on."""
+    """Records the beginning of a stage, with the settings that the learners share from now on."""
 
     learner_id: int  # the first to join with this run key
     spec: TrainingSpec
     run_key: str
+    traits: tuple[Trait, ...] = ()  # of the model and the tokenizer, if they have changed
 
 
 class RecipeChosen(Event, kw_only=True, tag="recipe"):

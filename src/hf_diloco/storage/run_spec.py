@@ -146,9 +146,13 @@ class RunSpec:
         scripted = None if self.hello.steps_from_epochs else self.hello.total_steps
         return scripted or self.config.total_steps
 
+    def awaits_stage(self, run_key: str) -> bool:
+        """Return whether no learner has joined since the run got this key."""
+        return run_key != self.training_key.removesuffix(".0")  # 2 epochs may have been stored as 2.0
+
     def set_training(self, event: events.Training) -> None:
-        """Replace the optimizer settings that the learners share."""
-        self.hello = dataclasses.replace(self.hello, training=event.spec)
+        """Replace the optimizer settings and the traits that the learners share."""
+        self.hello = dataclasses.replace(self.hello, training=event.spec, traits=event.traits or self.hello.traits)
         self.training_key = event.run_key
 
     def complete_from(self, hello: Hello) -> None:

@@ -30,6 +30,7 @@ class StoredHello:
     steps_from_epochs: bool = False
     num_shards: int | None
     data: DataSpec | None = None
+    why_undivided: str = ""
     resumed_at: int = 0
     recipe_position: RecipePosition | None = None
     training: TrainingSpec | None = None

@@ -48,7 +48,7 @@ from hf_diloco.syncer.history.recipe_position import stored_recipe
 from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.history.saved_work import decide_on_checkpoint
-from hf_diloco.syncer.learners.admission import Admission
+from hf_diloco.syncer.learners.admission import Admission, JoinedRun
 from hf_diloco.syncer.learners.amendments import Amendments
 from hf_diloco.syncer.learners.auxiliary import AuxiliaryService
 from hf_diloco.syncer.learners.base_model import BaseFetch
@@ -225,6 +225,21 @@ class RunCoordinator:
         refusal = refusal_of_running(hello, self.ancestry, newest)
         return refusal or refusal_of_checkpoint(hello, self.ancestry, self.run_spec, self.outer_step)
 
+    @property
+    def _run_key(self) -> str:
+        return self.ancestry.run_key(self.run_spec.length.amount, self.run_spec.num_reopenings)
+
+    def as_joined(self) -> JoinedRun:
+        """Return what a learner that asks to join is compared with."""
+        return JoinedRun(
+            self.run_spec,
+            self.data,
+            self.view.members,
+            awaits_stage=self.run_spec.awaits_stage(self._run_key),
+            has_merged=self.ledger.num_merges > 0 and self.view.phase is RunPhase.TRAINING,
+            exported=self._directory.model,
+        )
+
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission) -> None:
         """Add a learner to the run after it has passed the compatibility checks."""
         self.evictions.read()
@@ -270,7 +285,7 @@ class RunCoordinator:
         self._auxiliary.join(learner_id, hello)
         self.score_reports.join(learner_id, hello)
         welcome = self.run_spec.welcome(self.view.incarnation, self.outer_step, plan)
-        run_key = self.ancestry.run_key(self.run_spec.length.amount, self.run_spec.num_reopenings)
+        run_key = self._run_key
         welcome = replace(welcome, shares_auxiliary=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         welcome = replace(welcome, has_peers=self._has_peers(learner_id))
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))

@@ -34,12 +34,13 @@ from hf_diloco.storage.saved_run import SavedRun, amend_latest
 from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.export.model_card import add_evaluation, script_facts
 from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
 from hf_diloco.syncer.history.resumption import Resumption
-from hf_diloco.syncer.learners.admission import check_learner, epochs_mismatch, num_fragments_error, rejection_reason
+from hf_diloco.syncer.learners.admission import JoinedRun, check_learner, epochs_mismatch, num_fragments_error
 from hf_diloco.syncer.phase import Phase
 from hf_diloco.syncer.pump import EventPump
 from hf_diloco.syncer.run import RunCoordinator
@@ -429,7 +430,7 @@ class Syncer:
             else:
                 self._reject(learner_id, refusal.reason)
             return
-        admission = check_learner(self._run.run_spec, self._run.data, learner_id, hello, self._run.view.members)
+        admission = check_learner(self._run.as_joined(), learner_id, hello)
         if admission.rejection_reason:
             # A learner that was running may read the new settings of the run when it restarts.
             self._reject(learner_id, admission.rejection_reason, is_final=not hello.held)
@@ -493,7 +494,7 @@ class Syncer:
         final = stored_status(saved, self._resumption.history, self._resumption.catalog, time.monotonic())
         with_new_data = spec_for_new_data(saved, hello, final)
         if run_spec := with_new_data or longer_spec(saved, hello, self.config, final):
-            if reason := rejection_reason(run_spec, hello):
+            if reason := self._reason_against_extension(run_spec, learner_id, hello, has_new_data=bool(with_new_data)):
                 self._reject(learner_id, reason, is_final=True)
                 return
             self._resumption.extend(run_spec, self._tape, has_new_data=with_new_data is not None)
@@ -506,6 +507,17 @@ class Syncer:
             )
         self._final_status = None
         self.phase = Phase.RESTORING
+
+    def _reason_against_extension(
+        self, run_spec: RunSpec, learner_id: int, hello: ms.Hello, *, has_new_data: bool
+    ) -> str | None:
+        """Compare a learner with a copy of the extended run, so that one which is refused does not extend it."""
+        assert self._resumption.saved is not None
+        data = Distribution(run_spec, self._links, self._tape)
+        data.restore(self._resumption.saved.facts.data, (), ())
+        data.state.set_epochs(run_spec.num_epochs, has_new_data=has_new_data)
+        extended = JoinedRun(run_spec, data, awaits_stage=True, exported=self._directory.model)
+        return check_learner(extended, learner_id, hello).rejection_reason
 
     def _resume(self) -> None:
         saved = self._resumption.begin(self._tape)

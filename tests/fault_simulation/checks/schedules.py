@@ -1,4 +1,4 @@
-"""Checks that all learners have followed one schedule, whatever their own arguments were."""
+"""Checks that all learners have followed one schedule, whatever their checkpoints have restored."""
 
 from __future__ import annotations
 

@@ -240,7 +240,9 @@ def test_checks_differ_if_learners_shuffle_their_data_between_epochs(is_shuffled
     assert (checks[0] != checks[1]) == is_shuffled
 
 
-def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog):
+def test_learners_get_different_batches_if_sampler_has_no_length(run, caplog, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
+    caplog.set_level("INFO", "hf_diloco")
     run = run(expected_learners=2, min_quorum=2)
     trainers = [
         with_loader(run, who, lambda _: DataLoader(ROWS, batch_sampler=Endless()), max_steps=6) for who in (0, 1)

@@ -16,7 +16,6 @@ from trl.trainer.utils import RepeatSampler, repeat_iterable_dataset
 
 from hf_diloco.data.leases.identity import first_difference, is_same_dataset, position_conflict
 from hf_diloco.data.sources.fingerprint import probe_table
-from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.protocol.data_records import DataPlan, DataSpec
 
 pytestmark = pytest.mark.fast
@@ -155,13 +154,6 @@ def test_learners_share_a_dataset_whose_floats_are_rounded_differently(run, no_s
     run.train(*trainers)
     assert reads(*trainers) == dict.fromkeys(range(40), 2)
     assert not run.lines("warning")
-
-
-def test_both_terminals_say_that_the_datasets_differ(run):
-    run = run(expected_learners=2)
-    with pytest.warns(DiLoCoWarning, match="a different training set .* it has 1[26] examples instead of 1[26]"):
-        run.train(learner(run, 0, table(12)), learner(run, 1, table(16)))
-    assert "trained on twice per epoch" in run.lines("warning")[0]["text"]
 
 
 def test_run_with_the_file_keys_of_release_0_5_continues(run, tmp_path, monkeypatch):

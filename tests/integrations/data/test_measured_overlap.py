@@ -39,7 +39,8 @@ def test_planted_overlap_reaches_the_terminal_status_and_summary(run, monkeypatc
 
 @pytest.mark.filterwarnings("ignore:The data of learners")
 @pytest.mark.parametrize("remedy", [None, "seed", "shard_dataset"])
-def test_remedies_remove_the_overlap_of_an_unseeded_shuffle(run, remedy, no_spare_data):
+def test_remedies_remove_the_overlap_of_an_unseeded_shuffle(run, remedy, no_spare_data, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", str(remedy is None))
     run = run(expected_learners=2, min_quorum=2)
     parts = [table(256).shuffle(seed=0 if remedy else who) for who in range(2)]
     if remedy == "shard_dataset":

@@ -102,6 +102,8 @@ class Loop:
             options |= {"plugin": plugin(learner_id), "link": lambda: run.hub.connect(learner_id)}
         if own_order:
             options["dataloader"] = self.loader
+        else:
+            options.setdefault("distribute_data", False)
         if checkpoint:
             options["save_checkpoint"] = lambda: self.accelerator.save_state(checkpoint)
         self.diloco = DiLoCo(self.accelerator, self.model, self.optimizer, self.scheduler, **options)

@@ -14,7 +14,7 @@ from trainers import adapter
 from transformers import TrainerCallback
 
 from hf_diloco import DiLoCoCallback
-from hf_diloco.errors import ConfigError, DiLoCoWarning, LearnerRefusedError
+from hf_diloco.errors import ConfigError, LearnerRefusedError
 from hf_diloco.integrations.shared.saving.results import RECORD
 from hf_diloco.integrations.trainer.stack import trainer_above
 from hf_diloco.protocol.length import Tokens
@@ -104,7 +104,8 @@ class EndsAtStep2(TrainerCallback):
         control.should_training_stop = state.global_step == 2
 
 
-def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data):
+def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data, monkeypatch):
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
     waits = {"finish_wait_seconds": 0, "link_timeout_seconds": 0.1}
     first = run(**waits)
     first.thread.start()
@@ -114,8 +115,7 @@ def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data):
         site.train()
     adapter(site).close()
     other = learner(first, 0, table(60), num_train_epochs=1)
-    with pytest.warns(DiLoCoWarning, match="different training set"):
-        other.train()
+    other.train()
     other.save_model()
     first.thread.join(DEADLINE_SECONDS)
     num_unread = sum(unread for _, _, unread in coverage(first))

@@ -336,12 +336,15 @@ def test_last_model_can_be_the_best_until_a_rollback_undoes_it(run):
     assert {one.value for one in (*scores.recent, *scores.entries)} == {0.1, 0.2}
 
 
-def test_summary_repeats_that_an_edited_rate_was_overridden(run):
+def test_summary_repeats_a_difference_that_was_only_reported(run):
     crash_both(run(), [])
     second = run()
-    with pytest.warns(UserWarning, match="peak learning rate"):
-        second.train(selecting(second, [], learning_rate=0.5))
-    assert "peak learning rate of learner 0 is 0.5" in summary(second)
+    trainer = selecting(second, [])
+    trainer.model.config.name_or_path = "elsewhere"
+    torch.nn.init.normal_(next(trainer.model.parameters()))
+    with pytest.warns(UserWarning, match="Its checkpoint is 'elsewhere'"):
+        second.train(trainer)
+    assert "Its checkpoint is 'elsewhere' instead of none" in summary(second)
     assert "Learner restarts: 1" in summary(second)
 
 

@@ -16,7 +16,7 @@ from hf_diloco.protocol.messages import Hello
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.history.extension import check_unit
-from hf_diloco.syncer.learners.admission import Difference, check_learner, difference_warning, stretch_of
+from hf_diloco.syncer.learners.admission import JoinedRun, check_learner, stretch_of
 
 pytestmark = pytest.mark.fast
 
@@ -42,11 +42,11 @@ def hello(
     )
 
 
-def check(first, second, **settings):
+def check(first, second, *, awaits_stage=False, **settings):
     run_spec = RunSpec.from_first(SyncerConfig(**settings), 0, first)
     data = Distribution(run_spec, None, SimpleNamespace(record=lambda event: None))
     data.join(0, first, has_started=False)
-    return check_learner(run_spec, data, 1, second)
+    return check_learner(JoinedRun(run_spec, data, awaits_stage=awaits_stage), 1, second)
 
 
 @pytest.mark.parametrize(
@@ -67,34 +67,74 @@ def test_other_length_is_refused_unless_tokens_set_it(first, second, reason):
 def test_other_batch_size_only_stretches_the_schedule(warmup):
     first, second = hello(1000, 2, distributes=False), hello(334, 2, distributes=False, warmup=warmup)
     admission = check(first, second)
-    assert (admission.rejection_reason, admission.differences) == (None, ())
+    assert (admission.rejection_reason, admission.warnings) == (None, ())
     assert stretch_of(RunSpec.from_first(SyncerConfig(), 0, first), second) == 0.334
 
 
 @pytest.mark.parametrize(
-    ("change", "factors", "says"),
+    ("change", "says", "may_begin_stage"),
     [
-        ({"lr": 5e-4}, (6, 1), "rate of learner 1 is 0.0005, but the run's is 0.003. The learner uses the run's"),
-        ({"weight_decay": 0.2}, (1, 0.5), "decay of learner 1 is 0.2, but the run's is 0.1. The learner uses"),
-        ({"weight_decay": 0.0}, (1, 1), "is 0, but the run's is 0.1. The learner keeps its own"),
-        ({"schedule": "cosine"}, (1, 1), "is cosine, but the run's is linear. The learner keeps"),
-        ({"schedule": None, "lr": 1.0}, (1, 1), "is 1, but the run's is 0.003. The learner keeps"),
-        ({"warmup": 0}, (1, 1), "is 0 steps, but the run's is 100 steps"),
-        ({"kind": torch.optim.SGD, "lr": 0.1}, (1, 1), "is SGD, but the run's is Adam with betas (0.9, 0.999)"),
+        ({"lr": 3e-4}, "rate is 0.0003, but the run's is 0.003", False),
+        ({"lr": 3e-4}, "resume the run with --lr-scale 0.1, or else start a new run with another --run-dir", False),
+        ({"weight_decay": 0.2}, "weight decay is 0.2, but the run's is 0.1", False),
+        ({"weight_decay": 0.0}, "weight decay is 0, but the run's is 0.1", False),
+        ({"kind": torch.optim.SGD}, "is SGD, but the run's is Adam with betas (0.9, 0.999)", False),
+        ({"schedule": "cosine"}, "is cosine, but the run's is linear", True),
+        ({"schedule": None}, "is none, but the run's is linear", True),
+        ({"warmup": 0}, "is 0 steps, but the run's is 100 steps", True),
     ],
 )
-def test_other_optimizer_settings_are_adopted_or_reported(change, factors, says):
-    admission = check(hello(), hello(**change))
-    assert admission.adaptation[:2] == pytest.approx(factors)
-    assert says in " ".join(difference_warning(1, difference) for difference in admission.differences)
+def test_other_optimizer_settings_are_refused(change, says, may_begin_stage):
+    assert says in check(hello(), hello(**change)).rejection_reason
+    assert (check(hello(), hello(**change), awaits_stage=True).rejection_reason is None) == may_begin_stage
+
+
+def test_learner_that_has_kept_running_begins_no_stage():
+    running = replace(hello(schedule="cosine"), global_step=7)
+    assert "is cosine" in check(hello(), running, awaits_stage=True).rejection_reason
+
+
+def restored(script, rate):
+    """Return the greeting of a script whose checkpoint has restored ``rate``."""
+    return replace(script, resumed_at=5, training=script.training._replace(peak_rates=(rate,)))
+
+
+@pytest.mark.parametrize("awaits_stage", [False, True])
+def test_checkpoint_does_not_hide_an_edited_rate(awaits_stage):
+    edited = restored(hello(lr=3e-4), 3e-3)
+    assert "--lr-scale 0.1" in check(hello(), edited, awaits_stage=awaits_stage).rejection_reason
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "factor"),
+    [(hello(), restored(hello(), 1e-3), 3), (restored(hello(), 1e-3), hello(), 1 / 3)],
+    ids=["learner", "run"],
+)
+def test_unedited_script_uses_the_rate_of_the_run_whichever_has_resumed(first, second, factor):
+    admission = check(first, second)
+    assert (admission.rejection_reason, admission.adaptation.rate_factor) == (None, pytest.approx(factor))
+    assert "comes from a checkpoint" in admission.warnings[0]
+
+
+def test_run_that_has_not_stored_the_rate_of_its_script_keeps_a_learner_that_resumes():
+    first = hello()
+    first = replace(first, training=first.training._replace(script_rate=0.0, num_steps=0))
+    assert check(first, hello()) == check(hello(), hello())
+    assert check(first, restored(hello(lr=1e-3), 1e-3)).adaptation.rate_factor == pytest.approx(3)
+
+
+def test_warm_up_that_may_follow_from_another_batch_size_is_only_reported():
+    admission = check(hello(1000, 2), hello(30, 2, warmup=0))
+    assert admission.rejection_reason is None
+    assert "warm-up is 0 steps, but the run's is 100 steps" in admission.warnings[0]
 
 
 @pytest.mark.parametrize(
     ("kind", "first", "second", "says"),
     [
-        ("warmup_stable_decay", {"num_decay_steps": 90}, {"num_decay_steps": 5}, "decay of learner 1 is 5 steps"),
+        ("warmup_stable_decay", {"num_decay_steps": 90}, {"num_decay_steps": 5}, "final decay is 5 steps"),
         ("cosine_with_min_lr", {"min_lr_rate": 0.1}, {"min_lr_rate": 0.15}, "16% of the peak, but the run's is"),
-        ("polynomial", {"power": 1}, {"power": 2}, "learning rate schedule of learner 1"),
+        ("polynomial", {"power": 1}, {"power": 2}, "Its learning rate schedule is"),
     ],
 )
 def test_schedules_are_compared_by_their_values(kind, first, second, says):
@@ -104,9 +144,9 @@ def test_schedules_are_compared_by_their_values(kind, first, second, says):
         training = describe_training(optimizer, scheduler, steps, options.get("num_decay_steps", 0))
         return replace(hello(steps, 2), training=training)
 
-    assert not check(learner(1000, first), learner(334, first)).differences
-    (difference,) = check(learner(1000, first), learner(1000, second)).differences
-    assert says in difference_warning(1, difference)
+    admission = check(learner(1000, first), learner(334, first))
+    assert (admission.rejection_reason, admission.warnings) == (None, ())
+    assert says in check(learner(1000, first), learner(1000, second)).rejection_reason
 
 
 def test_length_keeps_its_unit():
@@ -114,12 +154,6 @@ def test_length_keeps_its_unit():
         check_unit(None, SyncerConfig(total_steps=1, total_tokens=1), None)
     with pytest.raises(ConfigError, match="with --total-steps instead of --epochs"):
         check_unit(RunSpec.from_first(SyncerConfig(), 0, hello()), SyncerConfig(), 2)
-
-
-def test_warning_about_the_rate_names_the_scale_in_effect():
-    difference = Difference("peak learning rate", "0.005", "0.001", is_adopted=True)
-    assert "uses the run's. --lr-scale then multiplies it by 0.5." in difference_warning(1, difference, 0.5)
-    assert "multiplies" not in difference_warning(1, difference)
 
 
 def test_optimizer_is_described_although_zero3_has_emptied_its_groups():

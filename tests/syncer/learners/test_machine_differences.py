@@ -4,6 +4,7 @@ import json
 import logging
 from dataclasses import replace
 from types import SimpleNamespace
+from typing import get_args
 
 import datasets
 import pytest
@@ -17,17 +18,18 @@ from hf_diloco import SyncerConfig
 from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.saving.model_files import model_files
-from hf_diloco.learner.description import declares_same_data, frozen_of, traits_of
+from hf_diloco.learner.description import frozen_of, is_declared, traits_of
 from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.vocabulary import tokenizer_traits
 from hf_diloco.protocol.data_records import DataSpec, FileList, file_key
 from hf_diloco.protocol.messages import Hello
 from hf_diloco.protocol.syncer.membership.member_states import Connection
 from hf_diloco.protocol.syncer.membership.members import Member
-from hf_diloco.protocol.traits import Trait
+from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, WEIGHTS_TRAIT, Trait
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.learners.admission import check_learner
+from hf_diloco.syncer.learners.admission import RESULTS, JoinedRun, check_learner
+from hf_diloco.syncer.learners.difference import Kind
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]
 
@@ -53,10 +55,11 @@ class Run:
         self.data = Distribution(self.spec, SimpleNamespace(send=lambda *_: None), tape)
         assert self.join(0, first) is None
 
-    def join(self, learner_id, hello, **changes):
+    def join(self, learner_id, hello, *, awaits_stage=False, has_merged=False, **changes):
         """Return the reason for rejecting a learner, or let it train on an example."""
         hello = replace(hello, incarnation=repr((hello.data, changes)), **changes)
-        admission = check_learner(self.spec, self.data, learner_id, hello, self.members)
+        run = JoinedRun(self.spec, self.data, self.members, awaits_stage, has_merged)
+        admission = check_learner(run, learner_id, hello)
         self.warnings += admission.warnings + admission.advice
         if admission.rejection_reason is None:
             self.spec.complete_from(hello)
@@ -130,11 +133,14 @@ def test_harmless_difference_is_accepted(first, options):
         ({"lora": {"lora_dropout": 0.1}}, "the adapter's lora_dropout is 0.1 instead of 0"),
     ],
 )
-def test_doubtful_difference_is_reported(first, options, clause):
-    run = Run(first)
-    assert run.join(1, machine(**options)) is None
-    [warning] = run.warnings
-    assert clause in warning
+def test_other_objective_is_refused_unless_it_begins_a_stage(first, options, clause):
+    run, other = Run(first), machine(**options)
+    assert clause in run.join(1, other)
+    assert (run.join(1, other, awaits_stage=True), run.warnings) == (None, [])
+
+
+def test_table_has_every_kind_of_difference():
+    assert RESULTS.keys() == {kind for part in get_args(Kind) for kind in get_args(part)}
 
 
 @pytest.mark.filterwarnings("ignore:.* trainable tensors are bfloat16")
@@ -147,7 +153,7 @@ def test_dtype_of_the_trained_weights_is_reported_although_the_configurations_ag
     assert run.join(1, holding(own)) is None
     [warning] = run.warnings
     assert f"the dtype of the trained weights is {own} instead of {shared}" in warning
-    assert "dtype=torch.float32 on every learner" in warning
+    assert "On every learner, load the model with dtype=torch.float32" in warning
 
 
 @pytest.mark.parametrize(
@@ -167,7 +173,7 @@ def test_dtype_of_the_trained_weights_is_reported_although_the_configurations_ag
     ],
 )
 def test_other_meaning_is_refused(first, options, clause):
-    assert clause in Run(first).join(1, machine(**options))
+    assert clause in Run(first).join(1, machine(**options), awaits_stage=True)
 
 
 @pytest.mark.parametrize(("names", "is_accepted"), [("aAbbd", True), ("aAbdc", True), ("Aabbc", False)])
@@ -176,7 +182,7 @@ def test_labels_may_repeat_or_differ_only_in_case(names, is_accepted):
         traits = [Trait("labels", f"label {number}", name) for number, name in enumerate(names)]
         return replace(HELLO, traits=tuple(traits))
 
-    assert (Run(hello("aAbbc")).join(1, hello(names)) is None) == is_accepted
+    assert (Run(hello("aAbbc")).join(1, hello(names), awaits_stage=True) is None) == is_accepted
 
 
 def test_adapter_that_was_saved_and_loaded_is_accepted(tmp_path):
@@ -215,8 +221,8 @@ def test_large_vocabulary_may_rename_reserved_tokens_but_swap_none(name, write):
     words = [f"w{number}" for number in range(3000)]
     run = Run(hello(words))
     words[1000], words[2990] = "<tool>", "</tool>"
-    assert run.join(1, hello(words)) is None
-    assert "token 1000 is '<tool>' instead of 'w1000'" in run.warnings[0]
+    assert "token 1000 is '<tool>' instead of 'w1000'" in run.join(1, hello(words))
+    assert run.join(1, hello(words), awaits_stage=True) is None
     words[1100], words[1101] = words[1101], words[1100]
     assert "the digest of tokens 1024 to 1279 is" in run.join(1, hello(words))
 
@@ -246,8 +252,7 @@ def test_releases_of_trl_share_their_examples(mode, kept):
     for one, other in ((newer, older), (older, newer)):
         run = Run(one)
         assert (run.join(1, other), run.join(0, other), run.warnings, len(run.data.coverage())) == (None, None, [], 1)
-        run.join(2, reader(collator, input_ids=TOKENS[::-1]))
-        assert "the column 'input_ids' differs" in run.warnings[0]
+        assert "the column 'input_ids' differs" in run.join(2, reader(collator, input_ids=TOKENS[::-1]))
 
 
 @pytest.mark.parametrize(
@@ -255,15 +260,80 @@ def test_releases_of_trl_share_their_examples(mode, kept):
     [CRLF_TEXTS, [text.replace(".", ",") for text in TEXTS], TEXTS[20:] + TEXTS[:20]],
     ids=["line ends", "locale", "file order"],
 )
-def test_other_examples_are_reported_with_the_way_to_overrule_that(texts):
+def test_other_examples_are_refused_with_the_ways_to_overrule_that(texts):
     run, changed = Run(reader(text=TEXTS)), reader(text=texts, trl="1.5.1")
-    refusal = run.join(0, changed)
-    assert (run.join(1, changed), len(run.data.coverage())) == (None, 2)
-    for message in (refusal, run.warnings[0]):
+    refusals = run.join(0, changed), run.join(1, changed)
+    assert len(run.data.coverage()) == 1
+    assert (run.join(1, changed, has_own_data=True), len(run.data.coverage()), run.warnings) == (None, 2, [])
+    for message in refusals:
+        assert "HF_DILOCO_OWN_DATA=1" in message
         assert "the column 'text' differs, first seen at example 0" in message
-        assert message.endswith(f"HF_DILOCO_SAME_DATA=1. {LIBRARIES}")
+        assert "HF_DILOCO_SAME_DATA=1" in message
+        assert message.endswith(LIBRARIES)
     assert run.join(1, changed, declares_same_data=True) is None
-    assert "HF_DILOCO_SAME_DATA has no effect on learner 1" in run.warnings[1]
+    assert "HF_DILOCO_SAME_DATA has no effect on learner 1" in run.warnings[0]
+
+
+def test_site_that_joins_first_leaves_room_for_one_common_dataset():
+    run = Run(replace(reader(text=TEXTS), has_own_data=True))
+    assert run.join(1, reader(text=CRLF_TEXTS)) is None
+    assert "is not the run's" in run.join(2, reader(text=TEXTS[::-1]))
+
+
+def test_stored_sites_return_without_a_declaration():
+    run = Run(reader(text=TEXTS))
+    run.data.join(1, reader(text=CRLF_TEXTS), has_started=True)
+    assert (run.join(5, reader(text=CRLF_TEXTS)), run.join(6, reader(text=TEXTS))) == (None, None)
+
+
+@pytest.mark.parametrize("learner_id", [0, 1], ids=["restart", "replacement"])
+def test_run_by_steps_changes_its_dataset_only_with_a_stage(learner_id):
+    original, changed = (replace(reader(text=texts), steps_from_epochs=False) for texts in (TEXTS, CRLF_TEXTS))
+    run = Run(original)
+    assert "seed every split" in run.join(learner_id, changed)
+    assert run.join(learner_id, changed, awaits_stage=True) is None
+
+
+def test_data_may_be_fixed_before_any_is_trained():
+    run = Run(reader(text=TEXTS))
+    run.data.state.datasets[run.dataset_of(0)].trained.remove([(0, 1)])
+    assert (run.join(0, reader(text=TEXTS[1:])), len(run.data.coverage())) == (None, 1)
+
+
+UNDIVIDED = replace(HELLO, why_undivided="the sampler has no length")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_refused"),
+    [
+        (UNDIVIDED, UNDIVIDED, True),
+        (UNDIVIDED, replace(reader(text=TEXTS), steps_from_epochs=False), True),
+        (replace(reader(text=TEXTS), steps_from_epochs=False), UNDIVIDED, True),
+        (UNDIVIDED, replace(UNDIVIDED, has_own_data=True), False),
+        (UNDIVIDED, HELLO, False),
+        (HELLO, UNDIVIDED, False),
+    ],
+    ids=["both", "the run", "the learner", "declared", "turned off", "run without distribution"],
+)
+def test_second_reader_of_undivided_data_needs_a_declaration(first, second, is_refused):
+    run = Run(first)
+    run.members[0] = Member(0, "a", [])
+    assert ("the same examples as learner 0" in (run.join(1, second) or "")) == is_refused
+
+
+@pytest.mark.parametrize("learner_id", [0, 1], ids=["restart", "replacement"])
+def test_new_reader_of_undivided_data_needs_a_checkpoint(learner_id):
+    run = Run(UNDIVIDED)
+    assert "Unless it resumes from a checkpoint" in run.join(learner_id, UNDIVIDED, has_merged=True)
+    assert run.join(learner_id, UNDIVIDED, has_merged=True, resumed_at=4) is None
+
+
+def test_partition_that_cannot_be_divided_has_one_reader():
+    hello = replace(UNDIVIDED, num_shards=2, has_own_data=True)
+    run = Run(hello)
+    run.members[0] = Member(0, "a", [])
+    assert run.join(1, hello, has_merged=True) is None
+    assert "HF_DILOCO_LEARNER_ID=1" in run.join(2, hello)
 
 
 @pytest.mark.parametrize("has_sample", [True, False], ids=["sample", "fingerprint of an earlier release"])
@@ -279,7 +349,7 @@ def test_declared_data_is_shared_if_its_length_fits(learner_id, has_sample):
 
 def test_declaration_never_guesses_between_sites():
     run = Run(reader(text=TEXTS))
-    run.join(1, reader(text=TEXTS[::-1]))
+    run.join(1, reader(text=TEXTS[::-1]), has_own_data=True)
     own, changed = run.dataset_of(1), reader(text=CRLF_TEXTS[::-1])
     assert "the run has 2 that would fit" in run.join(2, changed, declares_same_data=True)
     assert (run.join(1, changed, declares_same_data=True), run.dataset_of(1)) == (None, own)
@@ -290,7 +360,7 @@ def test_declaration_never_guesses_between_sites():
 def test_new_machine_cannot_resume_epochs_with_an_example_removed(removed, connection):
     run = Run(reader(input_ids=TOKENS))
     run.members[0] = Member(0, "a", [], connection=connection)
-    reason = run.join(1, reader(input_ids=TOKENS[:removed] + TOKENS[removed + 1 :])) or ""
+    reason = run.join(1, reader(input_ids=TOKENS[:removed] + TOKENS[removed + 1 :]), has_own_data=True) or ""
     assert ("it has 39 examples instead of 40" in reason) == (connection is Connection.ABSENT)
 
 
@@ -305,7 +375,7 @@ def test_new_machine_cannot_resume_epochs_with_an_example_removed(removed, conne
 def test_other_site_may_join_while_the_first_is_absent(column, own, other):
     run = Run(reader(**{column: own}))
     run.members[0] = Member(0, "a", [], connection=Connection.ABSENT)
-    assert run.join(1, reader(**{column: other})) is None
+    assert run.join(1, reader(**{column: other}), has_own_data=True) is None
 
 
 def test_second_reader_of_a_partition_is_told_the_remedy():
@@ -324,14 +394,14 @@ def test_second_reader_of_a_partition_is_told_the_remedy():
 
 def test_declaration_keeps_partitions_apart():
     run = Run(replace(reader(text=TEXTS), num_shards=2))
-    assert run.join(1, reader(text=TEXTS[::-1]), num_shards=2, declares_same_data=True) is None
+    assert run.join(1, reader(text=TEXTS[::-1]), num_shards=2, has_own_data=True, declares_same_data=True) is None
     assert len(run.data.coverage()) == 2
 
 
 def test_run_by_steps_returns_to_its_position_after_a_declaration():
     original, changed = (replace(reader(text=texts), steps_from_epochs=False) for texts in (TEXTS, CRLF_TEXTS))
     run = Run(original)
-    run.join(0, changed)
+    run.join(0, changed, has_own_data=True)
     assert "restart the learner with the variable HF_DILOCO_SAME_DATA=1" in run.warnings[0]
     assert (run.join(0, changed, declares_same_data=True), run.dataset_of(0)) == (None, original.data.dataset)
 
@@ -367,21 +437,32 @@ def test_usual_loss_belongs_to_the_sources_and_their_weights():
 def test_declaration_must_be_a_boolean(monkeypatch):
     for text, expected in {"": False, "0": False, "False": False, "1": True, "True": True}.items():
         monkeypatch.setenv("HF_DILOCO_SAME_DATA", text)
-        assert declares_same_data() is expected
+        assert is_declared("HF_DILOCO_SAME_DATA") is expected
     monkeypatch.setenv("HF_DILOCO_SAME_DATA", "please")
     with pytest.raises(ConfigError, match="Set it to 1 or 0"):
-        declares_same_data()
+        is_declared("HF_DILOCO_SAME_DATA")
+
+
+def loading(name, files, digest="other"):
+    traits = [Trait("loading", CHECKPOINT_TRAIT, name), Trait("loading", WEIGHTS_TRAIT, files)]
+    return replace(HELLO, traits=tuple(trait for trait in traits if trait.value), weights_digest=digest)
 
 
 @pytest.mark.parametrize(
-    ("name", "digest", "resumed_at", "is_reported"),
-    [("instruct", "b", 0, True), ("copy-of-base", "a", 0, False), ("base", "b", 0, False), ("out/9", "b", 9, False)],
+    ("hello", "result"),
+    [
+        (loading("instruct", "b"), "refused"),
+        (loading("", "none"), "refused"),
+        (loading("instruct", ""), "reported"),
+        (loading("copy", "", "first"), "accepted"),
+        (loading("copy", "a"), "accepted"),
+        (loading("base", "a"), "accepted"),
+        (replace(loading("out/9", "b"), resumed_at=9), "accepted"),
+    ],
+    ids=["other", "scratch", "no files", "same weights", "copy with a random head", "random head", "resumed"],
 )
-def test_another_checkpoint_of_the_same_shape_is_reported(name, digest, resumed_at, is_reported):
-    def loading(name, digest):
-        return replace(HELLO, traits=(Trait("loading", "the checkpoint", name),), weights_digest=digest)
-
-    run = Run(loading("base", "a"))
-    assert run.join(1, loading(name, digest), resumed_at=resumed_at) is None
-    assert len(run.warnings) == is_reported
-    assert all("is instruct instead of base" in text and "another --run-dir" in text for text in run.warnings)
+def test_another_checkpoint_of_the_same_shape_is_refused(hello, result):
+    run = Run(loading("base", "a", "first"))
+    refusal = run.join(1, hello, awaits_stage=True)
+    assert ("refused" if refusal else "reported" if run.warnings else "accepted") == result
+    assert all("instead of base" in text and "another --run-dir" in text for text in [refusal, *run.warnings] if text)

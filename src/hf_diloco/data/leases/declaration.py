@@ -16,6 +16,7 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
 
 SAME_DATA = "HF_DILOCO_SAME_DATA"
+OWN_DATA = "HF_DILOCO_OWN_DATA"  # The opposite: the learner is meant to have other examples than the run.
 
 
 class Declaration(NamedTuple):
@@ -36,7 +37,7 @@ def resolve_declaration(state: DataState, learner_id: int, hello: Hello) -> Decl
         partition = learner_id % hello.num_shards
         of_others = [data for data in of_others if partition in {who % hello.num_shards for who in data.learner_ids}]
     if (known := _recognized(state, spec)) is not None:
-        # A run by steps has admitted the changed data as a new dataset, before the user could say that it is not.
+        # A run by steps has admitted a site's changed data as a new dataset, before the user could say that it is not.
         older = itertools.takewhile(lambda data: data is not known, state.datasets.values())
         if left := [data for data in older if learner_id in data.learner_ids and not sharing_obstacle(spec, data)]:
             return _choose(spec, left)

@@ -48,6 +48,12 @@ def is_edited_copy(own: DataSpec, other: DataSpec) -> bool:
     return has_tokens and are_distinct and num_equal > 1
 
 
+def describe_dataset(spec: DataSpec) -> str:
+    """Describe a dataset in a few words."""
+    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size // max(spec.num_copies, 1):,} examples"
+    return f"{size}, fingerprint {spec.dataset}"
+
+
 def first_difference(own: DataSpec, other: DataSpec) -> str:
     """Describe the first way in which a dataset differs from another one, as a clause."""
     if (own.order == "stream") != (other.order == "stream"):

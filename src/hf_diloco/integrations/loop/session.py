@@ -18,7 +18,7 @@ from torch.distributed import ProcessGroup
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.scalars import plain
 from hf_diloco.data.partition.datasets import data_seed
-from hf_diloco.data.sources.inspection import source_of
+from hf_diloco.data.sources.inspection import NotDistributableError, source_of
 from hf_diloco.data.sources.samplers import reseed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.accumulation import DividedAccumulation, loop_step
@@ -234,6 +234,10 @@ class LoopSession:
 
     def _source(self, group: ProcessGroup | None) -> Source:
         setup = self.setup
+        if setup.accelerator is None:
+            raise NotDistributableError("its trainer has a loop of its own")
+        if setup.dataloader is None:
+            raise NotDistributableError("DiLoCo(...) was given no dataloader")
         source = source_of(
             setup.dataloader, setup.accelerator, setup.accelerator.gradient_accumulation_steps, group=group
         )

@@ -65,7 +65,8 @@ class DataSession:
     def __init__(self, describe: DescribeSource | None, plugin: DiLoCoPlugin, num_ranks: int) -> None:
         # Use a separate group, so that data positions never queue behind a fragment.
         self._group = new_gloo_group() if num_ranks > 1 else None
-        self.source, self._generators = agree_on_source(describe, plugin, self._group) if describe else TrainingData()
+        inspected = agree_on_source(describe, plugin, self._group) if describe else TrainingData()
+        self.source, self._generators, self.why_undivided = inspected
         self.overlap: OverlapReporter  # after attach
         self.feed: DataFeed | None = None  # after joining a run that distributes data
         self.epoch_tracker: RunProgress | None = None  # likewise

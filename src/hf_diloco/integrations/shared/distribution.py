@@ -50,13 +50,15 @@ class TrainingData(NamedTuple):
 
     source: Source | None = None  # None if the data cannot be distributed
     generators: tuple[Any, ...] = ()  # of the dataset's own, which need a different seed on each learner
+    why_undivided: str = ""
 
 
 def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.ProcessGroup | None) -> TrainingData:
-    """Inspect the training data on all ranks. If it differs between them or cannot be distributed, log why.
+    """Inspect the training data on all ranks. If it differs between them or cannot be distributed, say why.
 
     Such data is not divided by giving each learner every n-th batch, as DDP does with ranks. If the learners read
-    different files or one shared queue, that would discard examples that no other learner sees.
+    different files or one shared queue, that would discard examples that no other learner sees. The syncer
+    admits a second reader only if its user says that it reads other examples.
     """
     own = None
     reason = "the ranks of this learner have different datasets"
@@ -67,22 +69,15 @@ def agree_on_source(describe: DescribeSource, plugin: DiLoCoPlugin, group: dist.
     source = _agree(own, group)
     num_shards = num_shards_of(plugin)
     if source is None:
-        logger.log(
-            logging.INFO if num_shards or (group is not None and group.rank()) else logging.WARNING,
-            "[learner %d] The training data is not distributed, because %s. This learner reads all of its dataset, "
-            "and epochs are counted per learner. To give each learner its own part, train on "
-            "hf_diloco.shard_dataset(dataset), or put {learner_id} in the program's arguments.",
-            plugin.learner_id,
-            reason,
-        )
+        logger.info("[learner %d] The training data is not distributed, because %s.", plugin.learner_id, reason)
     elif num_shards:  # shards are distinct even if their sampled examples are equal
         assert plugin.learner_id is not None
         partition = plugin.learner_id % num_shards
         source = _with_suffix(source, str(partition), partition=partition)
     # A stream that is divided by leases or by shard_dataset must draw the same numbers on all learners.
-    if own is None or (own.spec.order == "stream" and (source is not None or num_shards)):
-        return TrainingData(source)
-    return TrainingData(source, own.generators)
+    keeps_seeds = own is None or (own.spec.order == "stream" and (source is not None or num_shards))
+    generators = () if own is None or keeps_seeds else own.generators
+    return TrainingData(source, generators, reason if source is None else "")
 
 
 class _RankData(NamedTuple):

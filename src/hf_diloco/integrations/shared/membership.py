@@ -146,6 +146,7 @@ class Membership:
                 step=self._describe_step(script.step),
                 optimizer=self._optimizer,
                 source=self.data.source,
+                why_undivided=self.data.why_undivided,
                 num_shards=num_shards_of(plugin),
                 files=files,
                 training=describe_training(

@@ -49,6 +49,8 @@ def describe_training(
         decay_steps=decay_steps,
         curve=() if is_end_unknown else _curve(scheduler, first_step * steps_per_update, last_step * steps_per_update),
         uses_muon=uses_muon(optimizer),
+        script_rate=float(defaults.get("lr") or 0.0),
+        num_steps=last_step,
     )
 
 

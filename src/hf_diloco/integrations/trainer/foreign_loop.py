@@ -15,6 +15,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
+from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.trainer.saving.checkpoints import saved_position
 from hf_diloco.integrations.trainer.saving.directories import use_learner_directory
 from hf_diloco.integrations.trainer.saving.user_files import claim_directory
@@ -49,6 +50,7 @@ class ForeignLoop:
             optimizer=objects.get("optimizer"),
             dataloader=objects.get("train_dataloader"),
             length=Length(state.max_steps, is_inferred=args.max_steps <= 0),
+            distributes=wants_distribution(None),
             scheduler=objects.get("lr_scheduler"),
             processing_class=objects.get("processing_class"),
             link=make_link,

@@ -9,7 +9,8 @@ from typing import Any
 
 from torch import nn
 
-from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, Trait, TraitKind
+from hf_diloco.protocol.traits import CHECKPOINT_TRAIT, WEIGHTS_TRAIT, Trait, TraitKind
+from hf_diloco.storage.base_model.files import stored_digest
 
 # Whole configurations cannot be compared, because each release adds fields, and some fields hold local paths.
 _ADAPTER_FIELDS: dict[TraitKind, tuple[str, ...]] = {
@@ -67,6 +68,8 @@ def _config_traits(config: Any) -> Iterator[Trait]:
         yield Trait("loading", "the dtype", str(dtype).removeprefix("torch."))
     if checkpoint := settings.get("_name_or_path"):
         yield Trait("loading", CHECKPOINT_TRAIT, ascii(str(checkpoint)))
+    if digest := stored_digest(str(checkpoint)) if checkpoint else "none":
+        yield Trait("loading", WEIGHTS_TRAIT, digest)
     if backend := getattr(config, "_attn_implementation", None):
         yield Trait("attention", "the attention backend", str(backend))
 

@@ -40,6 +40,8 @@ class Hello:
     applied_at: tuple[int, ...] = ()  # It applied each version at this inner step.
     apply_lag_steps: int = 0  # Its ranks need this many extra steps to share a global update before applying it.
     data: DataSpec | None = None  # The syncer should distribute this training set.
+    why_undivided: str = ""  # This clause says why it cannot. It is empty if the user has turned distribution off.
+    has_own_data: bool = False  # Its data is a partition, or its user says that no other learner needs to have it.
     declares_same_data: bool = False  # Its user says that the run has this training set, whatever its fingerprint.
     bookmark: str = ""  # Its checkpoint holds this `DataLease.bookmark`.
     resumed_at: int = 0  # Its checkpoint was saved at this global step.

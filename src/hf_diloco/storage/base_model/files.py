@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
+import xxhash
 from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
@@ -62,6 +63,23 @@ def map_tensors(path: Path) -> dict[str, Tensor]:
     """Map the tensors of a safetensors file into memory, without reading them."""
     with safe_open(path, "pt") as file:
         return {key: file.get_tensor(key) for key in file.keys()}  # noqa: SIM118
+
+
+def stored_digest(name: str) -> str:
+    """Identify the weights of a directory or a cached Hub model, whatever their names, files and precision are.
+
+    This reads the first values of each tensor. It returns an empty string if there are no readable safetensors files.
+    """
+    paths = base_files(name)
+    digests = set()
+    try:
+        for path in (path for path in paths if path.parent == paths[0].parent):
+            for tensor in map_tensors(path).values():
+                digests.add(hash_tensor(tensor.reshape(-1)[:_NUM_FIRST_VALUES].to(torch.bfloat16), ()))
+    except (OSError, MemoryError, RuntimeError, SafetensorError) as error:
+        logger.info("The weights of %r cannot be read: %s", name, error)
+        return ""
+    return xxhash.xxh3_64_hexdigest(b"".join(sorted(digests))) if digests else ""
 
 
 class _Source(NamedTuple):

@@ -71,9 +71,17 @@ def _join_scores(meta: Record) -> None:
         facts["scores"] = msgspec.to_builtins(scores_in(facts))
 
 
+def _forget_traits_of_stages(meta: Record) -> None:
+    """Drop the traits that a later stage could change without storing them. The next stage stores its own."""
+    hello = meta["terms"]["hello"]
+    kinds = ("configuration", "tokenizer", "dropout")
+    hello["traits"] = [trait for trait in hello.get("traits", ()) if trait[0] not in kinds]
+
+
 STEPS = (
     Step(1, _convert_first_checkpoints),
     Step(3, _list_gone_learners),
     Step(9, _name_datasets_of_losses),
     Step(12, _join_scores),
+    Step(13, _forget_traits_of_stages),
 )

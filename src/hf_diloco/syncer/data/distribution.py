@@ -14,11 +14,10 @@ from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
 from hf_diloco.data.leases.coverage import Coverage
-from hf_diloco.data.leases.declaration import declaration_hint
-from hf_diloco.data.leases.identity import find_dataset, first_difference, is_edited_copy, position_conflict
+from hf_diloco.data.leases.identity import describe_dataset, find_dataset
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.matching import changes, matched
-from hf_diloco.data.leases.state import DataState
+from hf_diloco.data.leases.state import DatasetState, DataState
 from hf_diloco.errors import MessageError
 from hf_diloco.links.base import SyncerLinks
 from hf_diloco.protocol import messages as ms
@@ -30,7 +29,6 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.bad_data import BadData
-from hf_diloco.syncer.learners.differences import libraries_note
 
 logger = logging.getLogger(__name__)
 
@@ -74,44 +72,18 @@ class Distribution:
         datasets = [*self._ledger.state.datasets.values(), read_bookmark(hello.bookmark, hello.data)]
         return any(data and data.catalog and data.catalog.version == 1 for data in datasets)
 
-    def rejection_reason(
-        self, learner_id: int, hello: ms.Hello, members: Mapping[int, Member] | None = None
-    ) -> str | None:
-        """Return an error message if a learner's data does not match the run, otherwise ``None``."""
-        spec = hello.data
-        state = self._ledger.state
-        num_epochs = self._run_spec.num_epochs
-        if spec is None or self._bad_data.stop_reason:
-            return self._bad_data.stop_reason
-        spec = self._as_stored(spec)
-        if known := state.datasets.get(spec.dataset):
-            if conflict := position_conflict(spec, known.spec):
-                return conflict
-        elif num_epochs is not None and (change := self._describe_change(learner_id, spec)):
-            return (
-                f"{change} Its epochs cannot be resumed. Restore the data and seed any split or shuffle, or start a "
-                f"new run. To add data to this run, use a new learner id.{self._restart_hint(learner_id, spec)}"
-            )
-        elif not hello.held:
-            return self._reason_against_edit(spec, members or {})
-        return None
+    @property
+    def stop_reason(self) -> str | None:
+        """Why learners are refused until the syncer restarts, if too much data is bad."""
+        return self._bad_data.stop_reason
 
-    def _reason_against_edit(self, spec: DataSpec, members: Mapping[int, Member]) -> str | None:
-        """Refuse a new machine that would begin the epochs of a dataset again, instead of replacing its readers."""
-        for data in self._ledger.awaited(members):
-            if data.trained and is_edited_copy(spec, data.spec):
-                readers = sorted(members.keys() & data.learner_ids)
-                return (
-                    f"This learner has an edited copy of the run's training set: {first_difference(spec, data.spec)}. "
-                    "Its epochs cannot be resumed. Restore the data, or start a new run. To train the copy from its "
-                    f"first epoch instead, run `hf-diloco evict` for learners {readers}."
-                    + declaration_hint(spec, data, "restart the learner")
-                )
-        return None
+    def awaited(self, members: Mapping[int, Member]) -> Iterator[DatasetState]:
+        """Yield the incomplete datasets whose readers are all disconnected, but may return."""
+        return self._ledger.awaited(members)
 
     def num_epochs_of(self, spec: DataSpec | None) -> float | None:
         """Return the number of epochs that the run trains on a learner's dataset, if it knows the dataset."""
-        known = None if spec is None else self._ledger.state.datasets.get(self._as_stored(spec).dataset)
+        known = None if spec is None else self._ledger.state.datasets.get(self.as_stored(spec).dataset)
         return None if known is None or known.is_closed else known.spec.num_epochs
 
     def join(self, learner_id: int, hello: ms.Hello, *, has_started: bool, is_own: bool = False) -> DataPlan | None:
@@ -125,9 +97,10 @@ class Distribution:
         # A run that starts from checkpoints learns the position in each partition from its first reader.
         is_new = learner_id not in self._ledger.state.readers
         keeps_start = not has_started or (is_new and hello.num_shards is not None and self._run_spec.hello.data.start)
-        spec = self._as_stored(hello.data)._replace(
+        spec = self.as_stored(hello.data)._replace(
             num_epochs=self._run_spec.num_epochs and hello.data.num_epochs,
             start=hello.data.start if keeps_start and not is_own else 0,
+            is_own=hello.has_own_data,
         )
         if not _is_valid(spec):
             raise MessageError(f"Invalid description of the training data: {str(spec)[:400]}")
@@ -138,20 +111,15 @@ class Distribution:
             and self._has_few_files(spec)
         ):
             # The position in such a checkpoint counts examples in the order of the script.
-            spec = self._as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
+            spec = self.as_stored(spec._replace(dataset=hello.data.dataset, shards=None))
         bookmark = ""
         if spec.dataset not in self._ledger.state.datasets:
-            if change := self._describe_change(learner_id, spec):
-                notes = self._restart_hint(learner_id, spec) + libraries_note(self._run_spec, hello)
-                self._tape.warn(f"{change} The new one is read from its start.{notes}", [learner_id])
-            elif hello.num_shards is None:
-                self._warn_of_own_dataset(learner_id, spec, hello)
             bookmark = self._usable_bookmark(learner_id, hello.bookmark, spec)
         else:
             spec = spec.in_units_of(self._ledger.state.datasets[spec.dataset].spec)
         if bookmark:
             _start_from(self._ledger, bookmark, spec)
-            spec = self._as_stored(spec)
+            spec = self.as_stored(spec)
         if spec.shards is not None:
             spec = self._with_file_changes(learner_id, spec, keeps_keys=bool(bookmark))
         plan = self._ledger.join(learner_id, hello.incarnation, spec, machine=hello.host.partition(",")[0])
@@ -168,7 +136,7 @@ class Distribution:
         if is_new and len(others) == 1 and (warning := self._epochs_given_as_steps(spec)):
             self._tape.warn(warning, sorted([*others, learner_id]))
         case = f"shares its dataset with learners {others}" if others else "is so far the only reader of its dataset"
-        logger.info("[syncer] Learner %d %s (%s).", learner_id, case, _describe(spec))
+        logger.info("[syncer] Learner %d %s (%s).", learner_id, case, describe_dataset(spec))
         self._bad_data.skip_confirmed(self._ledger)
         return plan
 
@@ -283,25 +251,6 @@ class Distribution:
                 learner_ids,
             )
 
-    def _warn_of_own_dataset(self, learner_id: int, spec: DataSpec, hello: ms.Hello) -> None:
-        """Tell both terminals that a learner's dataset is new to a run whose other learners already have one."""
-        state = self._ledger.state
-        current = {who for who, reader in state.readers.items() if not state.datasets[reader.dataset].is_closed}
-        other_id = min(current - {learner_id}, default=None)
-        if other_id is None:
-            return
-        other = state.datasets[state.readers[other_id].dataset]
-        difference = first_difference(spec, other.spec)
-        hint = declaration_hint(spec, other, "start all learners of the new run")
-        text = (
-            f"Learner {learner_id} has a different training set than learner {other_id}: {difference}. Each is read "
-            "in full, so data that is in both is trained on twice per epoch. If they should be the same, start a new "
-            f"run with the same files, seeds and num_proc on every machine.{hint}"
-            + libraries_note(self._run_spec, hello)
-        )
-        self._tape.warn(text, [learner_id])
-        self._links.send([learner_id], ms.Notice(text=text))
-
     def _warn_of_early_pass(self, learner_id: int) -> None:
         if not self._has_warned_of_early_pass:
             self._has_warned_of_early_pass = True
@@ -312,7 +261,7 @@ class Distribution:
                 [learner_id],
             )
 
-    def _as_stored(self, spec: DataSpec) -> DataSpec:
+    def as_stored(self, spec: DataSpec) -> DataSpec:
         """Name a learner's dataset as the ledger does, and keep its files only if it is leased by file."""
         datasets = self._ledger.state.datasets
         if (known := find_dataset(datasets, spec)) is not None:
@@ -395,21 +344,6 @@ class Distribution:
         """Mark the examples of a merge as trained. Call this after the merge is recorded on the event tape."""
         _record_merge(self._ledger, merge)
 
-    def _restart_hint(self, learner_id: int, spec: DataSpec) -> str:
-        before = self.state.datasets[self.state.readers[learner_id].dataset]
-        return declaration_hint(spec, before, "restart the learner")
-
-    def _describe_change(self, learner_id: int, spec: DataSpec) -> str | None:
-        """Describe how ``spec`` differs from the dataset that the learner previously trained on, if any."""
-        state = self._ledger.state
-        before = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
-        if before is None or before.is_closed or not before.trained:
-            return None
-        return (
-            f"The training set of learner {learner_id} changed from ({_describe(before.spec)}) to ({_describe(spec)}): "
-            f"{first_difference(spec, before.spec)}."
-        )
-
 
 def replay_data(
     config: SyncerConfig, state: DataState, since: Iterable[events.Event], merges: Sequence[events.Round]
@@ -473,8 +407,3 @@ def _is_valid(spec: DataSpec) -> bool:
             return False
     has_size = spec.order == "stream" or (spec.epoch_size or 0) > 0
     return has_size and spec.step_size > 0 and spec.num_copies > 0 and spec.block_size >= 0
-
-
-def _describe(spec: DataSpec) -> str:
-    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size // max(spec.num_copies, 1):,} examples"
-    return f"{size}, fingerprint {spec.dataset}"

@@ -1,21 +1,20 @@
-"""Compares a learner that joins with what the run's learners share.
+"""Decides whether a learner's script matches the run. ``RESULTS`` has the decision for each kind of difference.
 
-| A difference in | Result |
-|---|---|
-| The model, the tokenizer, the libraries or the examples | See :mod:`.differences`. |
-| The version of hf-diloco, the length or the order of the data | The learner is refused. |
-| The peak learning rate or the weight decay | It adopts the run's value if a factor can achieve that. A warning. |
-| The optimizer, the scheduler, its values or the warm-up | A warning |
-| The number of steps that its epochs take | Its schedule is stretched to that of the run. |
-| The batch size or the number of ranks | Nothing, or with a recipe a warning. See :mod:`.batch_choice`. |
+The modules ``model_differences``, ``training_differences`` and ``data_differences`` find them. Nothing here changes
+the run, so a refused learner leaves no trace in it. Batch sizes and numbers of ranks may differ, chat templates get the
+run's date, and ``data/leases/identity.py`` recognizes a dataset however a machine stores it.
+
+A *stage* begins with the first process that starts after a rollback, a branch or a change of length. Users edit their
+script for those, so the run takes some settings from that process, and compares all later ones with it.
 """
 
 from __future__ import annotations
 
+import enum
 import logging
-import math
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import NamedTuple
 
 import hf_diloco
@@ -26,157 +25,136 @@ from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.length import Unit
 from hf_diloco.protocol.messages import Hello
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule, TrainingSpec
-from hf_diloco.protocol.syncer.membership.member_states import Connection
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, Schedule
 from hf_diloco.protocol.syncer.membership.members import Member
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.learners.differences import accepted_differences, libraries_note, model_mismatch, model_warnings
+from hf_diloco.syncer.learners.data_differences import dataset_differences, reader_differences
+from hf_diloco.syncer.learners.difference import Difference, Kind
+from hf_diloco.syncer.learners.model_differences import libraries_note, trait_differences, weight_differences
+from hf_diloco.syncer.learners.training_differences import adaptation_of, training_differences
 
 logger = logging.getLogger(__name__)
 
-_CURVE_TOLERANCE = 0.02  # of the peak rate
+
+class Result(enum.Enum):
+    """What follows from a difference."""
+
+    HARMLESS = enum.auto()  # It is only logged.
+    ADVISED = enum.auto()  # The model is right, but the run could use its machines better.
+    REPORTED = enum.auto()  # The learner joins with a warning, which the summary repeats.
+    NEW_STAGE = enum.auto()  # The learner is refused, unless it begins a stage.
+    REFUSED = enum.auto()
 
 
-class Difference(NamedTuple):
-    """A setting in which a learner differs from the run."""
+RESULTS: dict[Kind, Result] = {
+    "version": Result.REFUSED,  # of hf-diloco
+    "length": Result.REFUSED,  # in steps or epochs
+    # The model
+    "library": Result.HARMLESS,
+    "attention": Result.HARMLESS,
+    "loading": Result.HARMLESS,  # The dtype, the path and the quantization matter only through the weights.
+    "precision": Result.REPORTED,  # The dtype of the trained weights, which FSDP2 and DeepSpeed may raise.
+    "unverified checkpoint": Result.REPORTED,  # It has another name, and its files cannot be compared.
+    "configuration": Result.NEW_STAGE,  # such as the RoPE settings
+    "tokenizer": Result.NEW_STAGE,  # The chat template, or extra tokens.
+    "dropout": Result.NEW_STAGE,  # of an adapter
+    "renamed": Result.NEW_STAGE,  # A label or a reserved token has a new name.
+    "vocabulary": Result.REFUSED,  # A token has another id.
+    "labels": Result.REFUSED,  # A label has another id.
+    "adapter": Result.REFUSED,
+    "layout": Result.REFUSED,
+    "frozen weights": Result.REFUSED,  # beyond what their dtype explains
+    "pre-trained weights": Result.REFUSED,
+    # The optimizer
+    "restored rate": Result.REPORTED,  # A checkpoint has set the rate or the weight decay, and a factor corrects it.
+    "schedule of another length": Result.REPORTED,  # Its epochs take other steps, and its warm-up or curve differs.
+    "schedule": Result.NEW_STAGE,
+    "rate": Result.REFUSED,  # or the weight decay. Checkpoints restore both, so a stage cannot change them.
+    "optimizer": Result.REFUSED,
+    # The data
+    "partition": Result.ADVISED,  # Two learners divide one partition.
+    "declared dataset": Result.REPORTED,  # A site has replaced its own dataset.
+    "dataset": Result.NEW_STAGE,  # Its user has not declared it as the site's own.
+    "undivided data": Result.REFUSED,  # Two processes would read the same examples.
+    "positions": Result.REFUSED,  # The run's position in the data would mean other examples.
+}
 
-    name: str
-    own: str
-    shared: str
-    is_adopted: bool = False
+_STAGE_HINT = " The first learner after an extension, a rollback or a branch may change this."
+
+
+@dataclass(frozen=True)
+class JoinedRun:
+    """The state of the run that a learner asks to join."""
+
+    spec: RunSpec
+    data: Distribution
+    members: Mapping[int, Member] = field(default_factory=dict)
+    awaits_stage: bool = False  # The next process that starts begins a stage.
+    has_merged: bool = False  # The run has merged steps, and has not finished.
+    exported: Path | None = None  # The directory of its exported model
 
 
 class Admission(NamedTuple):
     """The result of comparing a learner with the run."""
 
     rejection_reason: str | None = None
-    adaptation: Schedule = Schedule()  # turns the settings of its script into those of the run
-    differences: tuple[Difference, ...] = ()
-    warnings: tuple[str, ...] = ()  # about anything but the optimizer and its schedule
+    adaptation: Schedule = Schedule()  # turns the settings of its optimizer into those of the run
     data: DataSpec | None = None  # replaces `Hello.data`
+    warnings: tuple[str, ...] = ()
     advice: tuple[str, ...] = ()  # see `Notice.is_advice`
 
 
-def check_learner(
-    run_spec: RunSpec, data: Distribution, learner_id: int, hello: Hello, members: Mapping[int, Member] | None = None
-) -> Admission:
+def check_learner(run: JoinedRun, learner_id: int, hello: Hello) -> Admission:
     """Decide whether a learner may join, and how it has to adapt."""
-    declaration = resolve_declaration(data.state, learner_id, hello)
+    declaration = resolve_declaration(run.data.state, learner_id, hello)
     hello = replace(hello, data=declaration.spec)
-    reason = rejection_reason(run_spec, hello) or declaration.rejection_reason
-    if not reason and run_spec.num_epochs is not None:
+    begins_stage = run.awaits_stage and not hello.global_step
+    found: dict[Result, list[str]] = {result: [] for result in Result}
+    for difference in _differences(run, learner_id, hello, declaration.rejection_reason):
+        result = RESULTS[difference.kind]
+        is_stage_setting = result is Result.NEW_STAGE or difference.kind == "schedule of another length"
+        if begins_stage and is_stage_setting:
+            logger.info("[syncer] Learner %d begins a stage with another %s.", learner_id, difference.kind)
+        else:
+            found[result].append(difference.text)
+
+    libraries = libraries_note(run.spec, hello)
+    if refused := found[Result.REFUSED] or [text + _STAGE_HINT for text in found[Result.NEW_STAGE]]:
+        return Admission(refused[0] + libraries)
+    if run.data.stop_reason:
+        return Admission(run.data.stop_reason)
+    if harmless := found[Result.HARMLESS]:
+        logger.info("[syncer] Accepted these differences of learner %d: %s", learner_id, " ".join(harmless))
+    warnings = [f"Learner {learner_id} differs from the run. {text}{libraries}" for text in found[Result.REPORTED]]
+    advice = [f"Learner {learner_id} has joined. {text}" for text in found[Result.ADVISED]]
+    return Admission(None, adaptation_of(run.spec, hello), hello.data, (*warnings, *declaration.warnings), (*advice,))
+
+
+def _differences(run: JoinedRun, learner_id: int, hello: Hello, wrong_declaration: str | None) -> Iterator[Difference]:
+    """Yield all differences. A refusal names the first, so those that can cause others come first."""
+    run_spec = run.spec
+    if hello.library_version != hf_diloco.__version__:
+        yield Difference(
+            "version",
+            f"This learner runs hf-diloco {hello.library_version}, the syncer {hf_diloco.__version__}. Install the "
+            "same version on both.",
+        )
+    yield from trait_differences(run_spec, hello)
+    yield from weight_differences(run_spec, hello, run.exported)
+    if reason := _steps_mismatch(run_spec, hello):
+        yield Difference("length", reason)
+    if reason := _shards_mismatch(run_spec, hello) or wrong_declaration:
+        yield Difference("positions", reason)
+    if run_spec.num_epochs is not None:
         # A site may train its own corpus for another number of epochs.
         own_epochs = hello.data.num_epochs if hello.data else None
-        reason = epochs_mismatch(data.num_epochs_of(hello.data) or own_epochs or run_spec.num_epochs, hello)
-    if reason := reason or data.rejection_reason(learner_id, hello, members):
-        return Admission(reason + libraries_note(run_spec, hello))
-    if accepted := accepted_differences(run_spec, hello):
-        logger.info("[syncer] Accepted these differences of learner %d: %s.", learner_id, ", ".join(accepted))
-    admission = Admission()
-    if run_spec.hello.training is not None and hello.training is not None:
-        admission = _compare_training(hello.training, run_spec.hello.training)
-    warnings = (*model_warnings(run_spec, learner_id, hello), *declaration.warnings)
-    advice = _partition_warnings(learner_id, hello, members or {})
-    return admission._replace(warnings=warnings, data=hello.data, advice=advice)
-
-
-def _partition_warnings(learner_id: int, hello: Hello, members: Mapping[int, Member]) -> tuple[str, ...]:
-    """Warn if ``shard_dataset`` has given a new process the partition of a connected learner."""
-    num_shards = hello.num_shards
-    if not num_shards or hello.held:
-        return ()
-    others = [who for who, member in members.items() if member.connection is Connection.CONNECTED and who != learner_id]
-    readers = {who % num_shards: who for who in others}
-    shard = learner_id % num_shards
-    if shard not in readers:
-        return ()
-    remedy = "Set HF_DILOCO_NUM_SHARDS to at least the number of learners in a new run."
-    vacant = next((one for one in range(num_shards) if one not in readers), None)
-    if vacant is not None:
-        remedy = f"To read shard {vacant}, which has no reader, restart it with HF_DILOCO_LEARNER_ID={vacant}."
-    return (f"Learner {learner_id} reads shard {shard} of {num_shards}, as learner {readers[shard]} does. {remedy}",)
-
-
-def _compare_training(own: TrainingSpec, shared: TrainingSpec) -> Admission:
-    differences = []
-    if own.optimizer != shared.optimizer:
-        differences.append(Difference("optimizer", own.optimizer, shared.optimizer))
-    if own.scheduler != shared.scheduler:
-        differences.append(Difference("learning rate schedule", own.scheduler or "none", shared.scheduler or "none"))
-    elif own.curve and shared.curve:
-        differences += _compare_curves(own, shared)
-    if not _has_same_warmup(own, shared):
-        differences.append(Difference("warm-up", f"{own.warmup_steps} steps", f"{shared.warmup_steps} steps"))
-
-    def adopt(name: str, values: tuple[float, ...], wanted: tuple[float, ...], *, is_scalable: bool) -> float:
-        if values == wanted:
-            return 1.0
-        # The values that suit one optimizer can make another diverge.
-        factor = _common_factor(values, wanted) if is_scalable and own.optimizer == shared.optimizer else None
-        differences.append(Difference(name, _listed(values), _listed(wanted), is_adopted=factor is not None))
-        return factor or 1.0
-
-    are_peaks_known = bool(own.scheduler and shared.scheduler)
-    rate_factor = adopt("peak learning rate", own.peak_rates, shared.peak_rates, is_scalable=are_peaks_known)
-    decay_factor = adopt("weight decay", own.weight_decays, shared.weight_decays, is_scalable=own.is_decay_scalable)
-    return Admission(None, Schedule(rate_factor, decay_factor), tuple(differences))
-
-
-def _compare_curves(own: TrainingSpec, shared: TrainingSpec) -> list[Difference]:
-    """Compare two schedules of the same kind by their values, which their options change."""
-    if own.decay_steps != shared.decay_steps:
-        return [Difference("final decay", f"{own.decay_steps} steps", f"{shared.decay_steps} steps")]
-    if all(abs(one - other) <= _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
-        return []
-    own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
-    return [Difference("learning rate schedule", f"{own_values} of the peak", shared_values)]
-
-
-def _has_same_warmup(own: TrainingSpec, shared: TrainingSpec) -> bool:
-    """Return whether the steps are equal, or come from the same ratio of different lengths."""
-    if own.warmup_steps == shared.warmup_steps:
-        return True
-    if not (own.warmup_steps and shared.warmup_steps):
-        return False
-    rounding = max(own.warmup_share / own.warmup_steps, shared.warmup_share / shared.warmup_steps)
-    return abs(own.warmup_share - shared.warmup_share) < rounding
-
-
-def _common_factor(values: tuple[float, ...], wanted: tuple[float, ...]) -> float | None:
-    """Return the positive factor that turns each value into the wanted one, if there is one."""
-    if len(values) != len(wanted) or min(values[0], wanted[0]) <= 0:
-        return None
-    factor = wanted[0] / values[0]
-    fits = all(math.isclose(value * factor, goal, rel_tol=1e-6) for value, goal in zip(values, wanted, strict=True))
-    return factor if fits else None
-
-
-def _listed(values: tuple[float, ...]) -> str:
-    """Format the values of the parameter groups, without the 0 of those that have no weight decay."""
-    return " and ".join(f"{value:g}" for value in values if value) or "0"
-
-
-def difference_warning(learner_id: int, difference: Difference, lr_scale: float = 1.0) -> str:
-    """Describe a difference, what follows from it, and the remedy."""
-    text = f"The {difference.name} of learner {learner_id} is {difference.own}, but the run's is {difference.shared}. "
-    if difference.is_adopted:
-        text += "The learner uses the run's."
-    else:
-        text += "The learner keeps its own. Unless that is intended, restart it with the run's."
-    if difference.name == "peak learning rate":
-        if lr_scale != 1:
-            text += f" --lr-scale then multiplies it by {lr_scale:g}."
-        text += " To change the rate of all learners, resume the run with --lr-scale FACTOR."
-    return text
-
-
-def change_warning(learner_id: int, difference: Difference) -> str:
-    """Describe a setting that the run takes from the first learner of a new stage."""
-    return (
-        f"The run's {difference.name} changes from {difference.shared} to {difference.own}, because learner "
-        f"{learner_id} is the first to join since the run was rolled back, branched or given another length."
-    )
+        if reason := epochs_mismatch(run.data.num_epochs_of(hello.data) or own_epochs or run_spec.num_epochs, hello):
+            yield Difference("length", reason)
+    yield from dataset_differences(run_spec, run.data, learner_id, hello, run.members)
+    has_merged = run.has_merged and not run.awaits_stage
+    yield from reader_differences(run_spec, learner_id, hello, run.members, has_merged=has_merged)
+    yield from training_differences(run_spec, hello)
 
 
 def stretch_of(run_spec: RunSpec, hello: Hello) -> float:
@@ -219,15 +197,12 @@ def _steps_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
     return None
 
 
-def rejection_reason(run_spec: RunSpec, hello: Hello) -> str | None:
-    """Return why a learner's version, model, steps or shards do not fit the run and a suggested fix, or ``None``."""
-    if hello.library_version != hf_diloco.__version__:
-        return (
-            f"this learner runs hf-diloco {hello.library_version}, the syncer {hf_diloco.__version__}. Install the "
-            "same version on both."
-        )
-    if reason := model_mismatch(run_spec, hello) or _steps_mismatch(run_spec, hello):
-        return reason
+def replay_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
+    """Return why a script cannot repeat a recorded run of these steps and shards, or ``None``."""
+    return _steps_mismatch(run_spec, hello) or _shards_mismatch(run_spec, hello)
+
+
+def _shards_mismatch(run_spec: RunSpec, hello: Hello) -> str | None:
     if None not in (hello.num_shards, run_spec.config.num_shards) and hello.num_shards != run_spec.config.num_shards:
         return (
             f"this learner splits its training set into {hello.num_shards} shards, the run into "

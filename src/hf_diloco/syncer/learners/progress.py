@@ -25,9 +25,8 @@ from hf_diloco.storage import events
 from hf_diloco.storage.run_spec import RunSpec
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.learners.admission import Admission, change_warning, difference_warning, stretch_of
+from hf_diloco.syncer.learners.admission import Admission, stretch_of
 from hf_diloco.syncer.learners.batch_choice import BatchChoice
-from hf_diloco.syncer.learners.differences import model_warnings
 from hf_diloco.syncer.learners.measure import Measure
 from hf_diloco.syncer.status.accounting import Ledger
 
@@ -79,17 +78,9 @@ class SharedProgress:
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission, run_key: str) -> None:
         """Send an admitted learner its schedule, and tell both terminals how its settings differ from the run's."""
         now = time.monotonic()
-        if self._sets_training(learner_id, hello, run_key):
-            adaptation = Schedule()
-            warnings = [change_warning(learner_id, difference) for difference in admission.differences]
-        else:
-            adaptation = admission.adaptation
-            lr_scale = self._run_spec.config.lr_scale
-            warnings = [difference_warning(learner_id, difference, lr_scale) for difference in admission.differences]
-            overridden = [text for text, one in zip(warnings, admission.differences, strict=True) if one.is_adopted]
-            for warning in (*overridden, *model_warnings(self._run_spec, learner_id, hello)):
-                if warning not in self.setting_warnings:
-                    self.setting_warnings.append(warning)
+        self._begin_stage(learner_id, hello, run_key)
+        self.setting_warnings += [text for text in admission.warnings if text not in self.setting_warnings]
+        warnings = []
         first = self._run_spec.hello
         # A process that continues the first one's checkpoint has the same id, but has resumed at a later step.
         is_first = hello.incarnation == first.incarnation and hello.resumed_at == first.resumed_at
@@ -114,7 +105,7 @@ class SharedProgress:
         if hello.schedule is not None:
             schedule, at_step = hello.schedule
             self._tape.record(events.Scheduled(learner_id=learner_id, schedule=schedule, at_step=at_step))
-        adaptation = adaptation._replace(stretch=stretch_of(self._run_spec, hello))
+        adaptation = admission.adaptation._replace(stretch=stretch_of(self._run_spec, hello))
         if self.recipe is not None:
             self.recipe.join(learner_id, hello.step, hello.schedule[0] if hello.schedule else None)
         self.measure.drift.forget(learner_id)
@@ -176,21 +167,29 @@ class SharedProgress:
             return sorted(expected - stopped)
         return sorted(self._missed_stop & expected)
 
-    def _sets_training(self, learner_id: int, hello: ms.Hello, run_key: str) -> bool:
-        """Make a learner's optimizer settings those of the run if it begins a new stage, and return whether it does.
+    def _begin_stage(self, learner_id: int, hello: ms.Hello, run_key: str) -> None:
+        """Take the schedule and the traits of the first learner to connect with a new run key.
 
-        Users edit their script for a rollback, a branch or another length, and each of these changes the run key. If
-        the first learner to connect afterwards has kept running, the settings stay.
+        A rollback, a branch and another length each change that key. If the learner has kept running, nothing changes.
         """
-        stored_key = self._run_spec.training_key.removesuffix(".0")  # release 0.6 could store 2 epochs as 2.0
-        if hello.training is None or run_key == stored_key:
-            return False
-        kept = self._run_spec.hello.training if hello.global_step else None
-        event = events.Training(learner_id=learner_id, spec=kept or hello.training, run_key=run_key)
+        if hello.training is None or not self._run_spec.awaits_stage(run_key):
+            return
+        first = self._run_spec.hello
+        shared = first.training or hello.training
+        spec, traits = shared, first.traits
+        if not hello.global_step:
+            spec = hello.training._replace(
+                peak_rates=shared.peak_rates, weight_decays=shared.weight_decays, script_rate=shared.script_rate
+            )
+            # A script that resumes may have loaded its model from the checkpoint, which other learners lack.
+            kept = ("library", "loading") if hello.resumed_at else ("library",)
+            own = [trait for trait in hello.traits if trait.kind not in kept]
+            traits = (*(trait for trait in first.traits if trait.kind in kept), *own)
+        new_traits = traits if set(traits) != set(first.traits) else ()
+        event = events.Training(learner_id=learner_id, spec=spec, run_key=run_key, traits=new_traits)
         self._tape.record(event)
         self._run_spec.set_training(event)
         self.rate_limit.reset()
-        return kept is None
 
     def forget(self, learner_id: int) -> None:
         """Forget a learner that has disconnected."""

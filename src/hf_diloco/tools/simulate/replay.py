@@ -34,7 +34,7 @@ from hf_diloco.storage.global_model.initialization import InitialModel
 from hf_diloco.storage.global_model.starting_points import as_loaded
 from hf_diloco.storage.global_model.state import GlobalState, SavedFragment
 from hf_diloco.storage.run_spec import RunSpec, layout_of
-from hf_diloco.syncer.learners.admission import rejection_reason
+from hf_diloco.syncer.learners.admission import replay_mismatch
 from hf_diloco.syncer.learners.auxiliary import auxiliary_message
 from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
 from hf_diloco.syncer.shards.transfer import IN_ORDER
@@ -199,7 +199,7 @@ class Replay:
             learner.incarnation = hello.incarnation
             learner.steps = 0
         run_spec = RunSpec.from_first(self._recording.config, learner_id, hello)
-        if reason := rejection_reason(run_spec, hello):
+        if reason := replay_mismatch(run_spec, hello):
             raise DiLoCoError(f"The script differs from the recorded run: {reason}")
         plan = learner.recorded.scripted_plan()
         if plan is not None and (hello.data is None or plan.spec.dataset not in (hello.data.dataset, hello.data.alias)):

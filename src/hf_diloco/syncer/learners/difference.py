@@ -1,0 +1,19 @@
+"""The record of one way in which a learner's script differs from the run. :mod:`.admission` decides what follows."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from hf_diloco.protocol.traits import TraitKind
+
+ModelKind = Literal["layout", "frozen weights", "pre-trained weights", "unverified checkpoint", "renamed"]
+TrainingKind = Literal["optimizer", "rate", "restored rate", "schedule", "schedule of another length"]
+DataKind = Literal["positions", "dataset", "declared dataset", "undivided data", "partition"]
+Kind = Literal["version", "length"] | TraitKind | ModelKind | TrainingKind | DataKind
+
+
+class Difference(NamedTuple):
+    """A difference, with a text that gives both values and the remedy."""
+
+    kind: Kind
+    text: str

@@ -1,0 +1,153 @@
+"""Finds the differences between a learner's optimizer and schedule and those of the run.
+
+A checkpoint restores the peak rate and the weight decay, whatever the script asks for. The script's own rate is
+therefore compared too, so that an edited script gets the same answer with and without a checkpoint.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from hf_diloco.protocol.messages import Hello
+from hf_diloco.protocol.schedule import Schedule, TrainingSpec
+from hf_diloco.storage.run_spec import RunSpec
+from hf_diloco.syncer.learners.difference import Difference
+
+_CURVE_TOLERANCE = 0.02  # of the peak rate
+_NEW_RUN = "start a new run with another --run-dir"
+
+
+def training_differences(run_spec: RunSpec, hello: Hello) -> Iterator[Difference]:
+    """Compare a learner's optimizer and schedule with the run's, if both are known."""
+    own, shared = hello.training, run_spec.hello.training
+    if own is None or shared is None:
+        return
+    if own.optimizer != shared.optimizer:
+        clause = _clause("optimizer", own.optimizer, shared.optimizer)
+        yield Difference("optimizer", f"{clause} Use the run's, or {_NEW_RUN}.")
+    yield from _rate_differences(own, shared, is_restored=_has_restored_rate(run_spec, hello))
+    if own.scheduler != shared.scheduler:
+        clause = _clause("learning rate schedule", own.scheduler or "none", shared.scheduler or "none")
+        yield Difference("schedule", f"{clause} Use the run's.")
+        return
+    # A script may derive these from its number of steps, which in turn may follow from its batch size.
+    has_same_length = own.num_steps == shared.num_steps
+    for clause in _shape_differences(own, shared):
+        if has_same_length:
+            yield Difference("schedule", f"{clause} Use the run's.")
+        else:
+            remedy = "It keeps its own. Unless its number of steps explains that, restart it with the run's."
+            yield Difference("schedule of another length", f"{clause} {remedy}")
+
+
+def adaptation_of(run_spec: RunSpec, hello: Hello) -> Schedule:
+    """Return the factors that turn the rate and the weight decay of an admitted learner into those of the run."""
+    own, shared = hello.training, run_spec.hello.training
+    if own is None or shared is None:
+        return Schedule()
+    return Schedule(_rate_factor(own, shared) or 1.0, _decay_factor(own, shared) or 1.0)
+
+
+def _has_restored_rate(run_spec: RunSpec, hello: Hello) -> bool:
+    """Return whether the rate of the learner or of the run may come from a checkpoint instead of a script."""
+    first = run_spec.hello
+    assert first.training is not None
+    was_overruled = first.resumed_at > 0 and first.training.script_rate not in first.training.peak_rates
+    return hello.resumed_at > 0 or was_overruled
+
+
+def _rate_differences(own: TrainingSpec, shared: TrainingSpec, *, is_restored: bool) -> Iterator[Difference]:
+    accepted = (shared.script_rate, *shared.peak_rates)
+    is_edited = not any(_are_equal((own.script_rate,), (rate,)) for rate in accepted)
+    if is_restored and own.script_rate and shared.script_rate and is_edited:
+        yield _edited_rate((own.script_rate,), (shared.script_rate,))
+    elif not _are_equal(own.peak_rates, shared.peak_rates):
+        if is_restored:
+            yield _restored("peak learning rate", own.peak_rates, shared.peak_rates, _rate_factor(own, shared))
+        else:
+            yield _edited_rate(own.peak_rates, shared.peak_rates)
+    if _are_equal(own.weight_decays, shared.weight_decays):
+        return
+    if is_restored:
+        yield _restored("weight decay", own.weight_decays, shared.weight_decays, _decay_factor(own, shared))
+    else:
+        clause = _clause("weight decay", _listed(own.weight_decays), _listed(shared.weight_decays))
+        yield Difference("rate", f"{clause} Use the run's, or {_NEW_RUN}.")
+
+
+def _edited_rate(own: tuple[float, ...], shared: tuple[float, ...]) -> Difference:
+    clause = _clause("peak learning rate", _listed(own), _listed(shared))
+    factor = _common_factor(shared, own)
+    scale = "FACTOR" if factor is None else f"{factor:g}"
+    return Difference(
+        "rate",
+        f"{clause} Give the script the run's rate. To change the rate of all learners, then resume the run with "
+        f"--lr-scale {scale}, or else {_NEW_RUN}.",
+    )
+
+
+def _restored(name: str, own: tuple[float, ...], shared: tuple[float, ...], factor: float | None) -> Difference:
+    clause = _clause(name, _listed(own), _listed(shared))
+    if factor is None:
+        return Difference("rate", f"{clause} Use the run's, and start the learner without a checkpoint.")
+    return Difference("restored rate", f"{clause} One of them comes from a checkpoint, and the learner uses the run's.")
+
+
+def _shape_differences(own: TrainingSpec, shared: TrainingSpec) -> Iterator[str]:
+    """Compare two schedules of the same kind by their values, which their options change."""
+    if not _has_same_warmup(own, shared):
+        yield _clause("warm-up", f"{own.warmup_steps} steps", f"{shared.warmup_steps} steps")
+    if not (own.curve and shared.curve):
+        return
+    if own.decay_steps != shared.decay_steps:
+        yield _clause("final decay", f"{own.decay_steps} steps", f"{shared.decay_steps} steps")
+    elif any(abs(one - other) > _CURVE_TOLERANCE for one, other in zip(own.curve, shared.curve, strict=False)):
+        own_values, shared_values = (", ".join(f"{value:.0%}" for value in spec.curve) for spec in (own, shared))
+        yield _clause("learning rate schedule", f"{own_values} of the peak", shared_values)
+
+
+def _has_same_warmup(own: TrainingSpec, shared: TrainingSpec) -> bool:
+    """Return whether the steps are equal, or come from the same ratio of different lengths."""
+    if own.warmup_steps == shared.warmup_steps:
+        return True
+    if not (own.warmup_steps and shared.warmup_steps):
+        return False
+    rounding = max(own.warmup_share / own.warmup_steps, shared.warmup_share / shared.warmup_steps)
+    return abs(own.warmup_share - shared.warmup_share) < rounding
+
+
+def _rate_factor(own: TrainingSpec, shared: TrainingSpec) -> float | None:
+    are_peaks_known = bool(own.scheduler and shared.scheduler)
+    return _common_factor(own.peak_rates, shared.peak_rates) if are_peaks_known else None
+
+
+def _decay_factor(own: TrainingSpec, shared: TrainingSpec) -> float | None:
+    return _common_factor(own.weight_decays, shared.weight_decays) if own.is_decay_scalable else None
+
+
+def _are_equal(values: tuple[float, ...], others: tuple[float, ...]) -> bool:
+    """Compare the values of the parameter groups. A machine may lack a group that has the value 0."""
+    values, others = _positive(values), _positive(others)
+    pairs = zip(values, others, strict=False)
+    return len(values) == len(others) and all(math.isclose(one, other, rel_tol=1e-5) for one, other in pairs)
+
+
+def _common_factor(values: tuple[float, ...], wanted: tuple[float, ...]) -> float | None:
+    """Return the positive factor that turns each value into the wanted one, if there is one."""
+    if not (_positive(values) and _positive(wanted)):
+        return None
+    factor = wanted[0] / values[0]
+    return factor if _are_equal(tuple(value * factor for value in values), wanted) else None
+
+
+def _positive(values: tuple[float, ...]) -> tuple[float, ...]:
+    return tuple(value for value in values if value > 0)
+
+
+def _listed(values: tuple[float, ...]) -> str:
+    return " and ".join(f"{value:g}" for value in _positive(values)) or "0"
+
+
+def _clause(name: str, own: str, shared: str) -> str:
+    return f"Its {name} is {own}, but the run's is {shared}."

@@ -1,0 +1,158 @@
+"""Tests that a script that differs from its run is refused, leaves the run unchanged, and trains after the remedy."""
+
+import itertools
+import threading
+from types import SimpleNamespace
+
+import pytest
+import torch
+from support.children import DEADLINE_SECONDS
+from test_distributed_data import coverage, learner, reads, table
+from torch.utils.data import DataLoader
+from trainers import adapter, make_model
+from transformers import LlamaForCausalLM, LlamaForSequenceClassification, TrainerCallback
+
+from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.storage.base_model.files import stored_digest
+from hf_diloco.storage.saved_run import latest_run
+
+pytestmark = pytest.mark.fast
+
+
+def assert_refused(run, trainer, remedy, **options):
+    def changes():
+        kinds = ("join", "training", "extended", "data_join", "warning")
+        return [run.lines(kind) for kind in kinds] if run.directory.tape.exists() else [[]] * len(kinds)
+
+    if run.thread.ident is None:
+        run.thread.start()
+    before = changes()
+    with pytest.raises(LearnerRefusedError, match=remedy):
+        trainer.train(**options)
+    assert changes() == before
+
+
+def finish(run, trainer, **options):
+    if run.thread.ident is None:
+        run.thread.start()
+    trainer.train(**options)
+    run.thread.join(DEADLINE_SECONDS)
+    assert run.syncer.status()["state"] == "finished"
+
+
+def crash(run, trainer):
+    """Begin a run with a learner that dies in its second step."""
+
+    class Dies(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if next(steps) == 2:
+                raise OSError("the machine is lost")
+
+    steps = itertools.count(1)
+    trainer.add_callback(Dies())
+    run.thread.start()
+    with pytest.raises(OSError, match="the machine is lost"):
+        trainer.train()
+    adapter(trainer).close()
+
+
+def first_stage(run, **arguments):
+    first = run()
+    finish(first, trainer := first.trainer(0, max_steps=3, **arguments))
+    return trainer
+
+
+@pytest.mark.parametrize("remedy", ["seed", "declaration"])
+def test_other_split(run, monkeypatch, remedy):
+    def split(seed):
+        return table(100).train_test_split(test_size=0.2, seed=seed)["train"]
+
+    run = run(link_timeout_seconds=0.1, finish_wait_seconds=0)
+    crash(run, learner(run, 0, split(0), max_steps=60))
+    assert_refused(run, learner(run, 1, split(1), max_steps=60), "seed every split.*HF_DILOCO_OWN_DATA=1")
+    monkeypatch.setenv("HF_DILOCO_OWN_DATA", str(remedy == "declaration"))
+    finish(run, trainer := learner(run, 1, split(0 if remedy == "seed" else 1), max_steps=60))
+    assert reads(trainer)
+    assert len(coverage(run)) == (1 if remedy == "seed" else 2)
+
+
+def test_loader_that_cannot_be_divided(run, monkeypatch):
+    def undivided(learner_id):
+        trainer = learner(run, learner_id, table(40), max_steps=60)
+        endless = itertools.cycle(range(40))
+        trainer.get_train_dataloader = lambda: DataLoader(table(40).with_format("torch"), 4, sampler=endless)
+        return trainer
+
+    class Waits(TrainerCallback):
+        def on_step_begin(self, *_, **__):
+            has_joined.set()
+            may_train.wait(DEADLINE_SECONDS)
+
+    class Releases(TrainerCallback):
+        def on_step_end(self, *_, **__):
+            may_train.set()
+
+    run, has_joined, may_train = run(), threading.Event(), threading.Event()
+    first, refused, declared = undivided(0), undivided(1), undivided(1)
+    first.add_callback(Waits())
+    declared.add_callback(Releases())
+
+    def join_later():
+        assert has_joined.wait(DEADLINE_SECONDS)
+        assert_refused(run, refused, "same examples as learner 0.*shard_dataset.*HF_DILOCO_OWN_DATA=1")
+        monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
+        declared.train()
+
+    run.train(first, SimpleNamespace(train=join_later))
+    assert reads(declared)
+
+
+@pytest.mark.parametrize("resumes", [False, True], ids=["new machine", "checkpoint"])
+def test_edited_rate_does_not_extend_a_run(run, resumes):
+    constant = {"lr_scheduler_type": "constant"}
+    earlier = first_stage(run, save_strategy="steps", save_steps=3, **constant)
+    options = {"resume_from_checkpoint": f"{earlier.args.output_dir}/checkpoint-3"} if resumes else {}
+    second = run(may_extend=True, lr_scale=0.5)
+    assert_refused(second, second.trainer(0, learning_rate=5e-4, **constant), "--lr-scale 0.5", **options)
+    finish(second, second.trainer(0, **constant), **options)
+    assert second.syncer.status()["learners"][0]["learning_rate"] == 5e-4
+
+
+def test_edited_base_model(run, tmp_path):
+    for seed, name in enumerate(["wrong", "right"]):
+        make_model(seed).save_pretrained(tmp_path / name)
+
+    def script(run, name):
+        return run.trainer(0, model=LlamaForCausalLM.from_pretrained(tmp_path / name))
+
+    first_stage(run, model=LlamaForCausalLM.from_pretrained(tmp_path / "wrong"))
+    second = run(may_extend=True)
+    assert_refused(second, script(second, "right"), "another --run-dir")
+    finish(second, script(second, second.directory.model))  # A stage may load the result of the previous one.
+    other = run("other")
+    finish(other, script(other, "right"))
+
+
+def test_copy_of_a_checkpoint_is_recognized_in_another_form(tmp_path):
+    make_model().save_pretrained(tmp_path / "base")
+    make_model().bfloat16().save_pretrained(tmp_path / "copy", max_shard_size="2KB")
+    LlamaForSequenceClassification(make_model().config).save_pretrained(tmp_path / "other")
+    base, copy, other, missing = (stored_digest(str(tmp_path / name)) for name in ("base", "copy", "other", "missing"))
+    assert (base == copy, base == other, missing) == (True, False, "")
+
+
+def test_later_learners_are_compared_with_the_first_of_their_stage(run):
+    def with_longer_context(run, learner_id):
+        model = make_model()
+        model.config.rope_parameters["rope_theta"] = 5e5
+        return run.trainer(learner_id, model=model, max_steps=60, lr_scheduler_type="cosine")
+
+    first_stage(run)
+    second = run(may_extend=True, link_timeout_seconds=0.1, finish_wait_seconds=0)
+    crash(second, with_longer_context(second, 0))
+    assert_refused(second, second.trainer(1, max_steps=60), "rope_theta is 10000 instead of 500000")
+    finish(second, trainer := with_longer_context(second, 1))
+    stored = latest_run(second.directory).run_spec.hello
+    assert ("configuration", "the model's rope_theta", "500000") in stored.traits
+    assert stored.training.scheduler == "cosine"
+    torch.testing.assert_close(trainer.model.state_dict(), second.syncer.model()[0], atol=0, rtol=0)
