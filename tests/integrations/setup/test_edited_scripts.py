@@ -1,8 +1,10 @@
 """Tests that a script that differs from its run is refused, leaves the run unchanged, and trains after the remedy."""
 
 import itertools
+import os
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from trainers import adapter, make_model
 from transformers import LlamaForCausalLM, LlamaForSequenceClassification, TrainerCallback
 
 from hf_diloco.errors import LearnerRefusedError
+from hf_diloco.integrations.runner import find_target
 from hf_diloco.storage.base_model.files import stored_digest
 from hf_diloco.storage.saved_run import latest_run
 
@@ -156,3 +159,10 @@ def test_later_learners_are_compared_with_the_first_of_their_stage(run):
     assert ("configuration", "the model's rope_theta", "500000") in stored.traits
     assert stored.training.scheduler == "cosine"
     torch.testing.assert_close(trainer.model.state_dict(), second.syncer.model()[0], atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(("argument", "declared"), [("part-{learner_id}.jsonl", "1"), ("all.jsonl", None)])
+def test_learner_id_in_an_argument_declares_own_data(argument, declared):
+    with mock.patch.dict(os.environ, HF_DILOCO_LEARNER_ID="3"):
+        find_target([__file__, argument])
+        assert os.environ.get("HF_DILOCO_OWN_DATA") == declared
