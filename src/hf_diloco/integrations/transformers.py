@@ -83,7 +83,7 @@ class DiLoCoCallback(TrainerCallback):
         self._make_link = link
         self._distributes = wants_distribution(distribute_data)
         self._adapters: weakref.WeakKeyDictionary[Trainer, TrainerAdapter] = weakref.WeakKeyDictionary()
-        self._foreign = ForeignLoop(self._plugin)
+        self._foreign = ForeignLoop(self._plugin, distributes=self._distributes)
         if not self._plugin.syncer:
             logger.info("hf-diloco is off: no syncer address is set (HF_DILOCO_SYNCER). Training continues without it.")
         elif link is None:

@@ -15,7 +15,6 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.loop.length import Length
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
-from hf_diloco.integrations.shared.distribution import wants_distribution
 from hf_diloco.integrations.trainer.saving.checkpoints import saved_position
 from hf_diloco.integrations.trainer.saving.directories import use_learner_directory
 from hf_diloco.integrations.trainer.saving.user_files import claim_directory
@@ -26,8 +25,9 @@ from hf_diloco.links.base import LearnerLink
 class ForeignLoop:
     """Synchronizes a model that is trained without a Trainer. Data is not distributed, and saves are not copied."""
 
-    def __init__(self, plugin: DiLoCoPlugin) -> None:
+    def __init__(self, plugin: DiLoCoPlugin, *, distributes: bool) -> None:
         self._plugin = plugin
+        self._distributes = distributes  # Unless the user has turned this off, a second reader is refused.
         self._session: LoopSession | None = None
         self._loss: float | None = None
 
@@ -50,7 +50,7 @@ class ForeignLoop:
             optimizer=objects.get("optimizer"),
             dataloader=objects.get("train_dataloader"),
             length=Length(state.max_steps, is_inferred=args.max_steps <= 0),
-            distributes=wants_distribution(None),
+            distributes=self._distributes,
             scheduler=objects.get("lr_scheduler"),
             processing_class=objects.get("processing_class"),
             link=make_link,
