@@ -13,7 +13,7 @@ import typer
 import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig, errors
 from hf_diloco.cli.app import make_app
-from hf_diloco.cli.help import COMMAND_GROUPS
+from hf_diloco.cli.help import COMMAND_GROUPS, shown_flags
 from hf_diloco.core.settings import MAY_CHANGE, PRESETS, shown_default
 from hf_diloco.launcher.commands import as_flags
 from hf_diloco.protocol.learner.counters import Counters
@@ -23,6 +23,10 @@ from hf_diloco.syncer.monitoring.metrics import METRICS
 DOCS = Path(__file__).parents[1]
 NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
 _MAX_SIGNATURE_COLUMNS = 100
+# Other packages of hf-diloco and its tests use these, but they are not public.
+_INTERNAL_MEMBERS = {"RayBackend.supervisor", "SyncerConfig.is_automatic", "SyncerConfig.weight_decay_factor"}
+_INTERNAL_ARGUMENTS = ("link", "reporter")
+_SECOND_SPELLINGS = {"num_shards"}  # of status keys and metrics
 APP: Any = typer.main.get_command(make_app())
 SETTINGS = {field.name: field for field in dataclasses.fields(SyncerConfig)}
 
@@ -39,7 +43,7 @@ def _code(names: Iterable[str]) -> str:
 
 
 def _settings() -> Iterator[str]:
-    flags = {param.name: param.opts for param in APP.commands["syncer"].params}
+    flags = {param.name: shown_flags(param) for param in APP.commands["syncer"].params}
     yield "# Settings and defaults"
     yield "## Run settings"
     yield (
@@ -88,7 +92,7 @@ def _option(param: Any) -> list[str]:
     if param.param_type_name == "argument":
         names = [param.metavar or param.name.upper()]
     else:
-        names = [*param.opts, *param.secondary_opts]
+        names = [*shown_flags(param), *param.secondary_opts]
     if isinstance(param.show_default, str):
         default = param.show_default
     else:
@@ -121,9 +125,11 @@ def _metrics() -> Iterator[str]:
     )
     yield "## Run metrics"
     yield "`--metrics-port` serves these to Prometheus. `--report-to` logs them without the prefix."
-    yield _table(["Metric", "Description"], ([f"`hf_diloco_{name}`", text] for name, text in METRICS.items()))
+    metrics = {name: text for name, text in METRICS.items() if name not in _SECOND_SPELLINGS}
+    keys = [key for key in Status.__struct_fields__ if key not in _SECOND_SPELLINGS]
+    yield _table(["Metric", "Description"], ([f"`hf_diloco_{name}`", text] for name, text in metrics.items()))
     yield "## Status keys"
-    yield f"`hf-diloco status --json` and `Run.status()` have these keys: {_code(Status.__struct_fields__)}."
+    yield f"`hf-diloco status --json` and `Run.status()` have these keys: {_code(keys)}."
     yield f"Each entry of `learners` has these: {_code(LearnerStatus.__struct_fields__)}."
 
 
@@ -133,7 +139,7 @@ def _signature(name: str, function: Any) -> str:
     for one in signature.parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
-        if one.name not in ("self", "cls") and not one.name.startswith("_"):
+        if one.name not in ("self", "cls", *_INTERNAL_ARGUMENTS) and not one.name.startswith("_"):
             stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
             annotation = "" if one.annotation is one.empty else f": {one.annotation}"
             default = "" if one.default is one.empty else " = " + re.sub(r"<.*>", "...", repr(one.default))
@@ -150,6 +156,9 @@ def _docstring(value: Any) -> str:
 
     def section(match: re.Match[str]) -> str:
         title, body = match[1], textwrap.dedent(match[2])
+        body = re.sub(rf"(?m)^({'|'.join(_INTERNAL_ARGUMENTS)}): .*\n", "", body)
+        if not body.strip():
+            return ""
         if title in ("Args", "Attributes", "Raises"):
             body = re.sub(r"(?m)^(\S+):", r"- `\1`:", body)
         return f"**{title.replace('Args', 'Arguments')}**\n\n{body}"
@@ -180,7 +189,8 @@ def _api() -> Iterator[str]:
         for member_name in vars(value):
             member = getattr(value, member_name)
             is_documented = (inspect.isroutine(member) or isinstance(member, property)) and member.__doc__
-            if is_documented and not member_name.startswith(("_", "on_")):
+            is_internal = member_name.startswith(("_", "on_")) or f"{name}.{member_name}" in _INTERNAL_MEMBERS
+            if is_documented and not is_internal:
                 yield f"### {name}.{member_name}"
                 if not isinstance(member, property):
                     yield _signature(member_name, member)

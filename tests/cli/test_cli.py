@@ -67,8 +67,9 @@ def test_version_flag_prints_the_version(hf_diloco):
 def test_every_setting_has_a_documented_flag(hf_diloco, command):
     code, out, _ = hf_diloco(command, "--help-all")
     assert code == 0
+    flags = {"num_shards": "--data-shards", "link_timeout_seconds": "--heartbeat-timeout-seconds"}
     for field in dataclasses.fields(SyncerConfig):
-        assert f"--{field.name.replace('_', '-')}" in out
+        assert flags.get(field.name, f"--{field.name.replace('_', '-')}") in out
         assert field.metadata["help"].split()[0] in out
     assert "(0.8)" in out  # defaults are shown
     assert "(auto)" in out

@@ -2,6 +2,7 @@
 
 import dataclasses
 import pkgutil
+import re
 from pathlib import Path
 
 import pytest
@@ -11,11 +12,13 @@ import yaml
 import hf_diloco
 from hf_diloco import DiLoCoPlugin, SyncerConfig
 from hf_diloco.cli.app import COMMANDS, make_app
+from hf_diloco.cli.help import shown_flags
 from hf_diloco.storage.status_file import LearnerStatus, Status
 from hf_diloco.syncer.monitoring.metrics import METRICS
 
 pytestmark = pytest.mark.fast
 
+FLAG = r"--[a-z][a-z-]*"
 LISTS = yaml.safe_load(Path(__file__).with_name("released_names.yaml").read_text(encoding="utf-8"))
 RELEASED = {kind: set(names.split()) for kind, names in LISTS.items()}
 
@@ -49,3 +52,19 @@ def test_released_variables_and_learner_metrics_exist():
 def test_released_python_names_resolve():
     for name in RELEASED["hf_diloco"]:
         assert pkgutil.resolve_name(f"hf_diloco.{name}") is not None
+
+
+def test_help_manual_and_examples_show_one_spelling_of_each_flag():
+    root, hidden = Path(__file__).parents[2], set()
+    for name, command in typer.main.get_command(make_app()).commands.items():
+        own = {flag for one in command.params for flag in one.opts if flag not in shown_flags(one)}
+        context = typer.Context(command, info_name=name)
+        context.meta["hf_diloco.help_all"] = True
+        assert own.isdisjoint(re.findall(FLAG, command.get_help(context)))
+        hidden |= own
+    assert {"--grace-seconds", "--num-shards", "--upload-mbps"} <= hidden
+    assert hidden.isdisjoint({"-m", "--module"})
+    hidden.remove("--learners")  # The benchmarks have an option of this name.
+    examples = [path for path in (root / "examples").rglob("*") if path.suffix in (".md", ".py", ".yaml", ".sbatch")]
+    for path in (root / "README.md", *(root / "docs").glob("*.md"), *examples):
+        assert hidden.isdisjoint(re.findall(FLAG, path.read_text(encoding="utf-8"))), path

@@ -56,7 +56,7 @@ spec:
                   command:
                     - hf-diloco
                     - guard
-                    - --grace-seconds=13
+                    - --shutdown-seconds=13
                     - --stopped-exit-code=75
                     - accelerate
                     - launch

@@ -36,7 +36,7 @@ run_node() {
     local config=${ACCELERATE_CONFIG:-examples/configs/multi_gpu.yaml}
     local num_processes=$((SLURM_JOB_NUM_NODES * SLURM_GPUS_ON_NODE))
     local port=$((20000 + SLURM_JOB_ID % 9000)) # the same on all nodes, and different for jobs that share a node
-    exec hf-diloco guard --grace-seconds 100 --stopped-exit-code 75 \
+    exec hf-diloco guard --shutdown-seconds 100 --stopped-exit-code 75 \
         accelerate launch --config_file "$config" --num_processes "$num_processes" \
         --num_machines "$SLURM_JOB_NUM_NODES" --machine_rank "$SLURM_NODEID" --rdzv_backend static \
         --main_process_ip "$MAIN_NODE" --main_process_port "$port" "$@"

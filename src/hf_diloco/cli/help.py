@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import typer
@@ -65,9 +66,21 @@ class SectionedCommand(TyperCommand):
                 title = getattr(param, "rich_help_panel", None) or ("More options" if common else "Options")
                 sections.setdefault(title, []).append(param)
         for title, listed in sections.items():
-            if records := [record for param in listed if (record := param.get_help_record(ctx))]:
+            if records := [record for param in listed if (record := _help_record(param, ctx))]:
                 with formatter.section(title):
                     formatter.write_dl(records, col_max=26)
+
+
+def shown_flags(param: Any) -> list[str]:
+    """Return an option's first flag and its short form. Its other spellings are accepted, but not shown."""
+    first, *others = param.opts
+    return [first, *(flag for flag in others if not (flag.startswith("--") and first.startswith("--")))]
+
+
+def _help_record(param: Any, ctx: Any) -> Any:
+    shown = copy.copy(param)
+    shown.opts = shown_flags(param)
+    return shown.get_help_record(ctx)
 
 
 def show_all_options(ctx: typer.Context, is_wanted: bool) -> None:

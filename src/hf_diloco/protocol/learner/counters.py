@@ -145,7 +145,7 @@ class Counters:
         - ``diloco/staleness``: mean age of the applied fragments in steps. About H/2 or more, as merges are staggered.
         - ``diloco/participants``: number of learners in the newest merge.
         - ``diloco/steps_overwritten``: discarded inner steps, averaged over fragments.
-        - ``diloco/merged_fraction``: tokens merged / tokens trained. ``diloco/goodput`` is its deprecated name.
+        - ``diloco/merged_fraction``: tokens merged / tokens trained.
         - ``diloco/learning_rate``: largest rate of the latest step, with damping. Absent if it is a tensor on a GPU.
         - ``diloco/damping_factor``: factor by which damping has multiplied that rate, or 1.
         """
