@@ -124,7 +124,10 @@ def _metrics() -> Iterator[str]:
         "`eval_of_global_model` is 1 for the global model and 0 for the learner's local one."
     )
     yield "## Run metrics"
-    yield "`--metrics-port` serves these to Prometheus. `--report-to` logs them without the prefix."
+    yield (
+        "`--metrics-port` serves these to Prometheus. `--report-to` logs them as `diloco/NAME`, and those of a learner "
+        "as `NAME/learner-ID`."
+    )
     metrics = {name: text for name, text in METRICS.items() if name not in _SECOND_SPELLINGS}
     keys = [key for key in Status.__struct_fields__ if key not in _SECOND_SPELLINGS]
     yield _table(["Metric", "Description"], ([f"`hf_diloco_{name}`", text] for name, text in metrics.items()))

@@ -44,8 +44,9 @@ from hf_diloco.syncer.history.restore import restore_if_empty
 from hf_diloco.syncer.monitoring.algorithm import announce_algorithm
 from hf_diloco.syncer.monitoring.display import Display
 from hf_diloco.syncer.monitoring.formatting import shorter
-from hf_diloco.syncer.monitoring.metrics import Tracking, serve
+from hf_diloco.syncer.monitoring.metrics import serve
 from hf_diloco.syncer.monitoring.result import selection_lines
+from hf_diloco.syncer.monitoring.tracking import Tracking
 
 if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
@@ -130,7 +131,7 @@ def syncer(
                 )
             if metrics_port:
                 serve(*metrics_address(metrics_port), directory.load_status)
-            tracking = Tracking(report_to, directory.path) if report_to else None
+            tracking = Tracking(report_to, directory) if report_to else None
 
             from hf_diloco.links.syncer_end import NetworkSyncerLinks  # these load torch, which takes seconds
             from hf_diloco.syncer.service import Syncer
