@@ -150,6 +150,33 @@ class Doubler(nn.Module):
         return 2 * batch["input_ids"]
 
 
+def test_compiled_pass_is_counted_before_the_next_one_overwrites_its_outputs():
+    def like_cuda_graphs(graph, _):
+        previous = []
+
+        def run(*inputs):
+            for output in previous:
+                output.data.zero_()
+            outputs = graph(*inputs)
+            previous[:] = [output for output in outputs if not any(output is one for one in inputs)]
+            return outputs
+
+        return run
+
+    class Masked(nn.Embedding):
+        def forward(self, input_ids, attention_mask):
+            return (super().forward(input_ids) * attention_mask[..., None]).sum()
+
+    model = Masked(2, 4)
+    counter = TokenCounter(model)
+    counter.attach()
+    loss_of = torch.compile(lambda ids: model(input_ids=ids, attention_mask=ids.ne(0)), backend=like_cuda_graphs)
+    for _ in range(2):
+        for ids in ([[1, 1, 1, 1]], [[1, 1, 0, 0]], [[0, 0, 0, 0]]):
+            loss_of(torch.tensor(ids)).backward()
+        assert counter.take() == 6
+
+
 @pytest.mark.parametrize("fullgraph", [True, False])
 @pytest.mark.parametrize("way", ["wrapped", "in place", "function", "group"])
 def test_compiled_passes_are_counted_outside_the_graph(way, fullgraph):

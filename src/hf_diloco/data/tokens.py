@@ -56,8 +56,9 @@ class TokenCounter:
     On an accelerator, counts are copied to the host asynchronously and returned by a later call. A step is always
     reported together with its tokens, because the syncer ignores updates with zero steps or zero tokens.
 
-    Under ``torch.compile``, the hook only keeps a reference to the batch, which is counted when the step ends. That
-    neither breaks the graph nor adds to it, whether the script compiles the model or a function that calls it.
+    Under ``torch.compile``, the hook only keeps a reference to the batch, which is counted in the backward pass.
+    That neither breaks the graph nor adds to it, whether the script compiles the model or a function that calls it.
+    Counting cannot wait for the end of the step, because the next pass overwrites the outputs of a CUDA graph.
 
     Args:
         model: The module whose ``forward`` method receives the batch. :meth:`attach` registers a hook on it.
@@ -68,7 +69,7 @@ class TokenCounter:
         self._model = model
         self._is_encoder_decoder = bool(getattr(getattr(model, "config", None), "is_encoder_decoder", False))
         self._main_input = getattr(model, "main_input_name", None) or "input_ids"
-        self._handle: RemovableHandle | None = None
+        self._handles: list[RemovableHandle] = []
         self._step = _Step()
         self._has_seen_batch = False  # since count_unless_seen()
         self._ended: list[_Step] = []  # not returned yet
@@ -76,15 +77,19 @@ class TokenCounter:
         self._uncounted: tuple[dict[str, Tensor], Any] | None = None
 
     def attach(self) -> None:
-        """Register the forward hook that counts tokens. Does nothing if it is already registered."""
-        if self._handle is None:
-            self._handle = self._model.register_forward_pre_hook(UncopiedHook(self._before_forward), with_kwargs=True)
+        """Register the hooks that count tokens. Does nothing if they are already registered."""
+        if self._handles:
+            return
+        self._handles = [self._model.register_forward_pre_hook(UncopiedHook(self._before_forward), with_kwargs=True)]
+        trainable = (parameter for parameter in self._model.parameters() if parameter.requires_grad)
+        if (first := next(trainable, None)) is not None:
+            handle = first.register_post_accumulate_grad_hook(self._after_backward)  # type: ignore[no-untyped-call]
+            self._handles.append(handle)
 
     def detach(self) -> None:
-        """Remove the forward hook that counts tokens. Does nothing if it is not registered."""
-        if self._handle is not None:
-            self._handle.remove()
-            self._handle = None
+        """Remove the hooks that count tokens."""
+        while self._handles:
+            self._handles.pop().remove()
 
     def count_unless_seen(self, batch: Any) -> None:
         """Count a dataloader's batch if the hook has seen none since the last call, as after ``model.forward()``."""
@@ -142,6 +147,10 @@ class TokenCounter:
             self._uncounted = (tensors, self._uncounted)
         else:
             self._count(inputs)
+
+    def _after_backward(self, _: Tensor) -> None:
+        if not torch.compiler.is_compiling():
+            self._count_compiled()
 
     def _count_compiled(self) -> None:
         batches = []
