@@ -3,12 +3,13 @@
 import inspect
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from cuda_emulator import streams
-from hf_diloco.core import device_copies
+from cuda_emulator import operators, streams
+from hf_diloco.core import device_copies, memory
 from hf_diloco.learner.model import parameters, snapshots
 
 sys.path += [str(Path(__file__).parents[1] / name) for name in ("gpu", "integrations")]
@@ -23,7 +24,9 @@ REMOVALS = {
     "record_stream": (snapshots, "clone.record_stream(side)", "pass"),
     "marker on the side stream": (snapshots, "    return Marker(device)", "return Marker(device)"),
     "wait for the snapshot": (snapshots, "marker.wait()", "pass"),
-    "pinned snapshot": (parameters, "pin_memory=pins", "pin_memory=False"),
+    "pinned snapshot": (parameters, "pinned_for=accelerator", "pinned_for=None"),
+    "device for pinning": (memory, "torch.get_device_module(pinned_for).device(pinned_for)", "torch.no_grad()"),
+    "sleeping wait": (device_copies, "blocking=True) if", "blocking=False) if"),
     "record": (device_copies, "self._event.record(self._module.current_stream(device))", "pass"),
     "record on the tensor's device": (device_copies, "current_stream(device)", "current_stream()"),
     "device for the wait": (device_copies, f"{SELECT_DEVICE}  #", "if True:  #"),
@@ -56,6 +59,7 @@ def functions_of(namespace):
 def transfers_pass(faults):
     try:
         test_transfers.test_reading_and_updating_fragment_does_not_block_host()
+        test_transfers.test_background_thread_pins_memory_for_the_models_device()
         test_transfers.test_async_copy_to_host_returns_correct_value()
         test_transfers.test_loss_is_copied_to_host_without_blocking()
     except AssertionError:
@@ -77,6 +81,18 @@ def test_removed_safeguard_is_detected(name, faults, monkeypatch):
     for function, changed in zip(functions_of(vars(module)), functions_of(mutant), strict=True):
         monkeypatch.setattr(function, "__code__", changed.__code__)
     assert not transfers_pass(faults)
+
+
+@pytest.mark.parametrize("shape", [(3 << 20,), (1, 3, 1 << 20), (2048, 1536)])
+def test_full_device_is_read_in_pieces(shape, monkeypatch):
+    expected = torch.arange(3 << 20).remainder(251).view(shape).bfloat16().transpose(0, -1)
+    source = expected.to(test_transfers.DEVICE)
+    values = torch.empty(expected.shape, pin_memory=True)
+    monkeypatch.setattr(operators, "free_bytes", 4 << 20)
+    with pytest.raises(torch.OutOfMemoryError):
+        values.copy_(source, non_blocking=True)
+    monkeypatch.setattr(torch.Tensor, "to", Mock(side_effect=torch.OutOfMemoryError))
+    assert torch.equal(snapshots.Snapshots().take(values, [(values, source)]).result(), expected.float())
 
 
 def test_mixing_devices_raises():

@@ -10,8 +10,10 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <pthread.h>
 #include <sys/mman.h>
+#include <unistd.h>
 #include <torch/library.h>
 
+#include <atomic>
 #include <bit>
 #include <cstdlib>
 #include <cstring>
@@ -61,6 +63,8 @@ void* allocate_block(size_t size) {
   return data;
 }
 
+std::atomic<unsigned> pinning_devices;  // one bit for each device on which a background thread has pinned memory
+
 // Like PyTorch's host allocator, the pinned pool rounds sizes up to a power of two and never frees a block.
 template <bool is_pinned>
 struct Allocator final : c10::Allocator {
@@ -81,6 +85,7 @@ struct Allocator final : c10::Allocator {
   }
 
   c10::DataPtr allocate(size_t num_bytes) override {
+    if (is_pinned && gettid() != getpid()) pinning_devices |= 1u << current_index;
     c10::Device device = is_pinned ? c10::Device(c10::kCPU) : c10::Device(kCuda, current_index);
     if (!num_bytes) return {nullptr, device};
     size_t size = is_pinned ? std::bit_ceil(std::max<size_t>(num_bytes, 64)) : (num_bytes + 511) / 512 * 512;
@@ -249,6 +254,7 @@ void resize_device_storage(c10::StorageImpl* storage, size_t num_bytes) { resize
 long device_bytes() { return device_pool.used_bytes; }
 long peak_device_bytes() { return device_pool.peak_bytes; }
 void reset_peak_device_bytes() { device_pool.peak_bytes = device_pool.used_bytes; }
+int take_pinning_devices() { return pinning_devices.exchange(0); }
 long used_pinned_bytes() { return pinned_pool.used_bytes; }
 long reserved_pinned_bytes() { return pinned_pool.reserved_bytes; }
 }

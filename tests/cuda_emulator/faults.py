@@ -5,7 +5,9 @@ Each fault is appended to the file named by ``EMULATED_CUDA_FAULTS``, or printed
 - ``unordered read``, ``unordered write``: a stream uses memory without waiting for another stream that used it.
 - ``early free``: memory is freed while another stream may use it, without ``record_stream``.
 - ``changed source``: pinned memory changes while its upload may be in flight.
-- ``stray context``: a thread waits for an event while an unused device is current, which creates a context there.
+- ``stray context``: a thread waits for an event or pins memory while an unused device is current, which creates a
+  context there.
+- ``busy wait``: a background thread waits for an event without ``blocking=True``, which occupies a core.
 """
 
 import os

@@ -15,6 +15,7 @@ _SYNCHRONIZING = {
     "_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount",
 }  # fmt: skip
 _TAKE_CPU_INDICES = {"index", "index_put_", "_index_put_impl_"}
+free_bytes = float("inf")  # A test may limit the temporary tensors of downloads.
 _registrations = []  # an operator stays registered while its Library is alive
 _resize_storage = torch.UntypedStorage.resize_
 
@@ -146,6 +147,9 @@ def _upload(target, source, is_async):
 
 def _download(target, source, is_async):
     stream = current_stream(source.device)
+    needs_temporary = not source.is_contiguous() or (is_async and source.dtype != target.dtype)
+    if needs_temporary and target.nbytes > free_bytes:
+        raise torch.OutOfMemoryError("CUDA out of memory, for the temporary tensor of a copy")
     with lock:
         tick = launch(stream, [source], [])
         if is_async:

@@ -100,6 +100,7 @@ class Stream:
 class Event:
     def __init__(self, enable_timing=False, blocking=False, interprocess=False):
         self.clock = {}
+        self._is_blocking = blocking
         self._stream = None
         self._queued_at_query = None
 
@@ -114,6 +115,8 @@ class Event:
 
     def synchronize(self):
         self._check_context()
+        if not self._is_blocking and threading.current_thread() is not threading.main_thread():
+            report("busy wait", call_site())
         _complete(self.clock)
 
     def query(self):
@@ -211,6 +214,8 @@ def launch(stream, reads, writes):
         tick = stream.clock[stream.stream_id] = stream.clock.get(stream.stream_id, 0) + 1
         _device_clocks.setdefault(stream.device.index, {})[stream.stream_id] = tick
         _used_devices.add(stream.device.index)
+        if library.take_pinning_devices() & ~sum(1 << index for index in _used_devices):
+            report("stray context", site)
         for kind, tensors in (("read", reads), ("write", writes)):
             for block in map(_block, tensors):
                 conflicts = block.uses if kind == "write" else block.write

@@ -12,8 +12,9 @@ from trainers import make_model
 
 from hf_diloco.cli.commands import device_check
 from hf_diloco.cli.commands.doctor import doctor
-from hf_diloco.core.device_copies import Download
+from hf_diloco.core.device_copies import Download, upload
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.memory import new_buffer
 from hf_diloco.data.tokens import TokenCounter
 from hf_diloco.integrations.shared.late_loss import LateLoss
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -90,6 +91,12 @@ def test_read_succeeds_when_device_is_out_of_memory(monkeypatch):
     parameters.add_(fragment, torch.ones(fragment.num_parameters).pin_memory())
     assert waits == []
     assert torch.equal(snapshot.result(), expected)
+
+
+def test_background_thread_pins_memory_for_the_models_device():
+    buffer = in_new_thread(lambda: new_buffer(8, pinned_for=torch.device(DEVICE)).fill_(1))
+    assert buffer.is_pinned()
+    assert upload(buffer, torch.device(DEVICE)).sum() == 8
 
 
 def test_async_copy_to_host_returns_correct_value():

@@ -192,3 +192,15 @@ def test_ranks_receive_only_their_rows() -> None:
     _, second, third = on_all_ranks(run, held=[[[], own, []] for own in spans])
     assert second == [[2, 3, 6], [12, 13, 16]]
     assert third == [[], []]
+
+
+def test_ranks_agree_on_the_cpu_whatever_the_default_device_is():
+    def run(ranks):
+        with torch.device("meta"):  # like a GPU, it has no `.numpy()`
+            content = ranks.share(None if ranks.rank else b"hello")
+            ranks.agree(Plan(tokens=3, operations=[] if ranks.rank else [Operation(OperationKind.CUT, 0, 1)]))
+            tokens = ranks.agree(Plan()).tokens
+            values = torch.full((5,), float(ranks.rank == 0), device="cpu")
+            return content, tokens, ranks.any(ranks.rank == 1), ranks.share_fragment(0, values).sum().item()
+
+    assert on_all_ranks(run) == [(b"hello", 9, True, 5)] * 3

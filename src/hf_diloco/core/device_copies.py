@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable
 
 import torch
 from torch import Tensor
@@ -18,6 +19,11 @@ def has_streams(device: torch.device) -> bool:
     return is_accelerator and hasattr(torch.get_device_module(device), "Stream")
 
 
+def accelerator_of(tensors: Iterable[Tensor]) -> torch.device | None:
+    """Return the first device with streams that holds one of the tensors."""
+    return next((tensor.device for tensor in tensors if has_streams(tensor.device)), None)
+
+
 def upload(values: Tensor, device: torch.device) -> Tensor:
     """Copy a tensor to a device. Pinned tensors are copied asynchronously and must not be modified afterwards."""
     return values.to(device, non_blocking=has_streams(device))
@@ -29,7 +35,8 @@ class Marker:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module = torch.get_device_module(device)
-        self._event = self._module.Event()
+        # Without this option, which only CUDA has, a waiting thread occupies a core.
+        self._event = self._module.Event(blocking=True) if device.type == "cuda" else self._module.Event()
         self._event.record(self._module.current_stream(device))
 
     def is_reached(self) -> bool:

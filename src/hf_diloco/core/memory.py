@@ -27,7 +27,7 @@ def new_buffer(
     dtype: torch.dtype = torch.float32,
     *,
     device: torch.device = _CPU,
-    pin_memory: bool = False,
+    pinned_for: torch.device | None = None,
     is_inherited: bool = True,
 ) -> Tensor:
     """Return an uninitialized tensor of shape ``(size,)`` whose memory is returned to the OS when it is freed.
@@ -35,12 +35,18 @@ def new_buffer(
     glibc allocates blocks of up to 32 MB on its heap and rarely reuses PyTorch's aligned blocks. With ``torch.empty``,
     repeated fragment allocations would therefore keep several times the model's size resident after being freed.
 
+    With ``pinned_for``, the buffer is in pinned memory, for copies to or from that accelerator.
+
     If ``is_inherited`` is False, the buffer may be zeroed in forked processes so that DataLoader workers do not keep
     its memory alive. ``MADV_DONTFORK`` would be unsafe, because a worker could later unmap a reused address range.
     """
     num_bytes = size * dtype.itemsize
-    if num_bytes < _MAP_FROM_BYTES or pin_memory or device.type != "cpu":
-        return torch.empty(size, dtype=dtype, device=device, pin_memory=pin_memory)
+    if pinned_for is not None:
+        # A new thread starts on device 0, where the allocator of pinned memory would create a context.
+        with torch.get_device_module(pinned_for).device(pinned_for):
+            return torch.empty(size, dtype=dtype, device=_CPU, pin_memory=True)
+    if num_bytes < _MAP_FROM_BYTES or device.type != "cpu":
+        return torch.empty(size, dtype=dtype, device=device)
     return torch.frombuffer(_new_region(num_bytes, is_inherited=is_inherited), dtype=dtype)
 
 
@@ -55,11 +61,11 @@ class BufferRecycler:
         self._spares: deque[mmap.mmap] = deque(maxlen=max_spares)
         self._region_bytes = 0  # the largest request so far, so that a region fits any fragment
 
-    def allocate(self, size: int, *, pin_memory: bool = False) -> Tensor:
+    def allocate(self, size: int, *, pinned_for: torch.device | None = None) -> Tensor:
         """Return an uninitialized tensor of shape ``(size,)``. Its memory is reused once no view of it remains."""
         num_bytes = size * torch.float32.itemsize
-        if num_bytes < _MAP_FROM_BYTES or pin_memory:  # PyTorch has its own cache for pinned memory
-            return new_buffer(size, pin_memory=pin_memory)
+        if num_bytes < _MAP_FROM_BYTES or pinned_for is not None:  # PyTorch has its own cache for pinned memory
+            return new_buffer(size, pinned_for=pinned_for)
         self._region_bytes = max(self._region_bytes, num_bytes)
         region = self._take_spare(num_bytes) or _new_region(self._region_bytes, is_inherited=False)
         values = np.frombuffer(region, np.float32, size)

@@ -64,21 +64,22 @@ def decoded(
     num_values: int,
     *,
     carries: bool,
-    pins: bool = False,
+    accelerator: torch.device | None = None,
     buffers: BufferRecycler | None = None,
 ) -> tuple[Tensor | None, Tensor | None]:
     """Decode a fragment update received from the syncer. The results are allocated from ``buffers`` if given.
 
     Returns:
         A tuple of the new global parameters (None if the digest does not match) and the tensor to apply to the model.
-        The latter is an additive correction if ``carries`` is set, a pinned copy of the global parameters if ``pins``
-        is set, and None otherwise, in which case the global parameters are applied directly.
+        The latter is an additive correction if ``carries`` is set, a pinned copy of the global parameters if there is
+        an ``accelerator``, and None otherwise, in which case the global parameters are applied directly.
     """
     message = arrival.publication
     anchor = arrival.anchor
     buffers = buffers or BufferRecycler(max_spares=0)
     value = buffers.allocate(num_values)
-    to_apply = buffers.allocate(num_values, pin_memory=pins) if anchor is not None and (carries or pins) else None
+    needs_buffer = anchor is not None and (carries or accelerator is not None)
+    to_apply = buffers.allocate(num_values, pinned_for=accelerator) if needs_buffer else None
     correction = to_apply if carries else None
     merged = arrival.merged
     own = Encoded(merged.payload, merged.update.wire_format, num_values) if merged else None
@@ -128,10 +129,16 @@ class Exchange:
     """Manages the connection to the syncer, the background threads and the ``LearnerState``."""
 
     def __init__(
-        self, learner_id: int, link: LearnerLink, hello: ms.Hello, clock: Clock, *, pins: bool = False
+        self,
+        learner_id: int,
+        link: LearnerLink,
+        hello: ms.Hello,
+        clock: Clock,
+        *,
+        accelerator: torch.device | None = None,
     ) -> None:
         check_environment()
-        is_on_accelerator = pins or hello.stands_for > 0
+        is_on_accelerator = accelerator is not None or hello.stands_for > 0
         # A caller needs the lock only to change what the background threads also change.
         self.state = LearnerState(learner_id, hello, clock, is_on_accelerator=is_on_accelerator)
         self.departure = Departure(self.state, stall_seconds(DEFAULT_TIMEOUT_SECONDS))
@@ -141,8 +148,8 @@ class Exchange:
         self.with_content_keys: Callable[[], DataSpec] | None = None  # answers SendContentKeys
         self._learner_id = learner_id
         self._link = link
-        self._pins = pins  # whether updates go to an accelerator
-        self._buffers = BufferRecycler(max_spares=1 if pins else 2)  # the unpinned results of one `decoded` call
+        self._accelerator = accelerator  # to which updates go
+        self._buffers = BufferRecycler(max_spares=1 if accelerator else 2)  # the unpinned results of one `decoded` call
         self._shapes = dict(hello.shapes)
         self._notices: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._bytes_sent = self._bytes_received = 0  # payloads
@@ -482,7 +489,9 @@ class Exchange:
     def _decode(self, arrival: Arrival, payload: Tensor) -> tuple[Tensor | None, Tensor | None]:
         message = arrival.publication
         size = self.fragments[message.fragment_index].num_parameters
-        value, to_apply = decoded(arrival, payload, size, carries=self._carries, pins=self._pins, buffers=self._buffers)
+        value, to_apply = decoded(
+            arrival, payload, size, carries=self._carries, accelerator=self._accelerator, buffers=self._buffers
+        )
         if value is None:
             logger.error(
                 "[learner %d] fragment %d of outer step %d has the wrong digest; requesting the full fragment",

@@ -32,7 +32,7 @@ class Follower(Rank):
         self._watch_auxiliary()
         self.clock.step()
         self._scaling.schedule = self.schedule.after(1)
-        self._ranks.pins_payloads = self._parameters.is_on_accelerator
+        self._ranks.pins_for = self._parameters.accelerator
         control = self._boundary(Plan(tokens=tokens))
         return control is not Control.STOP and self.has_next_step()
 
@@ -104,7 +104,7 @@ class Follower(Rank):
 
     def _follow(self) -> Control:
         """Run the operations planned by rank 0 in a loop, until rank 0 signals success or failure."""
-        self._ranks.pins_payloads = False  # payloads now arrive in bursts, and PyTorch never frees pinned memory
+        self._ranks.pins_for = None  # payloads now arrive in bursts, and PyTorch never frees pinned memory
         control = Control.CONTINUE
         while control not in (Control.DONE, Control.ABORT):
             control = self._boundary(self._flush_plan())

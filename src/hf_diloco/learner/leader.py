@@ -123,7 +123,7 @@ class Leader(Rank):
         )
         link = self._link = link or rpc_link(plugin, self._incarnation)
         self.reports = ReportingLink(link)
-        self._exchange = Exchange(self.learner_id, self.reports, hello, self.clock, pins=parameters.is_on_accelerator)
+        self._exchange = Exchange(self.learner_id, self.reports, hello, self.clock, accelerator=parameters.accelerator)
         self._state: LearnerState = self._exchange.state
         self._departure = self._exchange.departure
         self.optimizer_state.step_examples = hello.step.num_examples

@@ -71,7 +71,7 @@ class ReportingLink:
 
     def amend(self, values: Mapping[str, Tensor], interrupted: Callable[[], bool]) -> bool:
         """Upload changed tensors after the goodbye, and return whether they are saved. Without any, do not wait."""
-        is_saved, nothing = True, torch.empty(0, dtype=torch.uint8)
+        is_saved, nothing = True, torch.empty(0, dtype=torch.uint8, device="cpu")
         if values:
             logger.info(
                 "The last callbacks have changed %d tensors. Waiting until all learners have finished and "

@@ -51,7 +51,7 @@ def _round_trip(device: torch.device) -> dict[str, Tensor]:
         snapshot = parameters.read(fragment)
         weight.neg_()  # the next training step
         values = background.submit(snapshot.result).result().clone()
-        correction = new_buffer(len(values), pin_memory=parameters.is_on_accelerator)
+        correction = new_buffer(len(values), pinned_for=parameters.accelerator)
         correction.copy_(decode(encode(values, "bf16"), "bf16", values.shape))
         parameters.add_(fragment, correction.mul_(3))
         count = Download(weight.gt(0).sum())

@@ -18,7 +18,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from hf_diloco.algorithm.arrival import overwrite_
-from hf_diloco.core.device_copies import has_streams, upload
+from hf_diloco.core.device_copies import accelerator_of, upload
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import DiLoCoWarning, NoTrainableParametersError, UnsupportedError
@@ -147,8 +147,8 @@ class ModelParameters:
         tag = self.gathering.new_tag()
         rank = self.gathering.rank
         sizes = [rows.num_rows * region.row_size for _, rows, region in self._shipped(fragment, rank)]
-        pins = any(has_streams(self._trainable[name].tensor.device) for name in fragment.names)
-        values = new_buffer(sum(sizes), pin_memory=pins)
+        accelerator = accelerator_of(self._trainable[name].tensor for name in fragment.names)
+        values = new_buffer(sum(sizes), pinned_for=accelerator)
         snapshot = self._snapshots.take(values, self._sources(fragment, torch.split(values, sizes)))
         if rank:
             if sizes:
@@ -237,9 +237,9 @@ class ModelParameters:
         return all(stored.equals(rows, stored.held.select(part)) for stored, rows, part in self._held(fragment, value))
 
     @property
-    def is_on_accelerator(self) -> bool:
-        """Whether the model is on an accelerator, in which case non-blocking copies require pinned memory."""
-        return any(has_streams(stored.tensor.device) for stored in self._trainable.values())
+    def accelerator(self) -> torch.device | None:
+        """The accelerator that holds the model, if any. Non-blocking copies to it require pinned memory."""
+        return accelerator_of(stored.tensor for stored in self._trainable.values())
 
     @property
     def precision(self) -> str:

@@ -10,6 +10,8 @@ from torch import Tensor
 
 from hf_diloco.core.device_copies import Marker, has_streams
 
+_PIECE_SIZE = 1 << 20  # values
+
 
 class Snapshot:
     """A handle to a flat CPU tensor that is being filled asynchronously."""
@@ -48,7 +50,7 @@ class Snapshots:
                 try:
                     clones.append((target, source.to(target.dtype, copy=True, memory_format=torch.contiguous_format)))
                 except torch.OutOfMemoryError:
-                    target.copy_(source, non_blocking=True)
+                    _download_in_pieces(target, source)
         markers = [self._download(device, clones) for device, clones in cloned.items()]
 
         def finish() -> Tensor:
@@ -69,3 +71,17 @@ class Snapshots:
                 target.copy_(clone, non_blocking=True)
                 clone.record_stream(side)  # otherwise its memory could be reused while it is being read
             return Marker(device)
+
+
+def _download_in_pieces(target: Tensor, source: Tensor) -> None:
+    """Copy a tensor on the current stream, with little device memory.
+
+    For another dtype or a source that is not contiguous, PyTorch first makes a temporary copy on the device.
+    """
+    if source.numel() <= _PIECE_SIZE:
+        target.copy_(source.detach(), non_blocking=True)
+    elif len(source) == 1:
+        _download_in_pieces(target[0], source[0])
+    else:
+        for halves in zip(target.chunk(2), source.chunk(2), strict=True):
+            _download_in_pieces(*halves)

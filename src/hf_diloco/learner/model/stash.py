@@ -59,7 +59,7 @@ class Stash(ExitStack):
         _transfer(file.write, tensor)
 
         def load() -> Tensor:
-            loaded = torch.empty(shape, dtype=dtype)
+            loaded = torch.empty(shape, dtype=dtype, device="cpu")
             file.seek(offset)
             _transfer(file.readinto, loaded)
             return loaded

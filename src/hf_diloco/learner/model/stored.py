@@ -188,7 +188,7 @@ class ShardedTensor(Stored):
             if self._gathering.rank in self.shipped:
                 self._gathering.send_now(self.held_values().to("cpu").contiguous(), tag)
             return None
-        whole = torch.empty(self.shape, dtype=self.tensor.dtype)
+        whole = torch.empty(self.shape, dtype=self.tensor.dtype, device="cpu")
         for rank, region in self.shipped.items():
             shard = whole.new_empty(region.shape)
             if rank:

@@ -66,4 +66,4 @@ def inner_bytes(tensor: Tensor) -> Tensor:
     else:
         names = [name for name, value in vars(tensor).items() if isinstance(value, Tensor)]
     parts = [inner_bytes(getattr(tensor, name)) for name in sorted(names)]
-    return torch.cat(parts) if parts else torch.empty(0, dtype=torch.uint8)
+    return torch.cat(parts) if parts else torch.empty(0, dtype=torch.uint8, device="cpu")

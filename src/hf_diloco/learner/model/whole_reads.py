@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
-from hf_diloco.core.device_copies import has_streams
+from hf_diloco.core.device_copies import accelerator_of
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.learner.model.gathering import Gathering
 from hf_diloco.learner.model.snapshots import Snapshots
@@ -24,17 +24,17 @@ def start_reading(
     tag = gathering.new_tag()
     dtypes = {name: stored.tensor.dtype for name, stored in tensors.items()}
 
-    def allocate(rank: int, *, pins: bool = False) -> tuple[Tensor, dict[str, Tensor]]:
+    def allocate(rank: int, *, pinned_for: torch.device | None = None) -> tuple[Tensor, dict[str, Tensor]]:
         """Return a buffer for all that a rank contributes, and a view of it for each tensor."""
         shapes = {name: stored.shipped[rank].shape for name, stored in tensors.items() if rank in stored.shipped}
         sizes = [math.prod(shape) * dtypes[name].itemsize for name, shape in shapes.items()]
         padded = [math.ceil(size / _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES for size in sizes]
-        buffer = new_buffer(sum(padded), torch.uint8, pin_memory=pins)
+        buffer = new_buffer(sum(padded), torch.uint8, pinned_for=pinned_for)
         parts = zip(shapes, torch.split(buffer, padded), sizes, strict=True)
         return buffer, {name: part[:size].view(dtypes[name]).view(shapes[name]) for name, part, size in parts}
 
     sources = {name: stored.held_values() for name, stored in tensors.items()}
-    own_buffer, own = allocate(gathering.rank, pins=any(has_streams(source.device) for source in sources.values()))
+    own_buffer, own = allocate(gathering.rank, pinned_for=accelerator_of(sources.values()))
     pairs = [(target.view(sources[name].shape), sources[name]) for name, target in own.items()]
     snapshot = snapshots.take(own_buffer, pairs)
     if gathering.rank and own:
@@ -42,7 +42,7 @@ def start_reading(
 
     def finish() -> dict[str, Tensor]:
         snapshot.result()
-        values = {name: torch.empty(stored.shape, dtype=dtypes[name]) for name, stored in tensors.items()}
+        values = {name: torch.empty(stored.shape, dtype=dtypes[name], device="cpu") for name, stored in tensors.items()}
         for rank in range(gathering.size):
             buffer, shards = allocate(rank) if rank else (own_buffer, own)
             if rank and shards:

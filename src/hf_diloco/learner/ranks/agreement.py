@@ -45,7 +45,7 @@ class Ranks(Protocol):
     size: int
     lag_steps: int  # boundaries between planning an operation with a payload and executing it
     bulk: dist.ProcessGroup | None  # for payloads and shards; None with one rank
-    pins_payloads: bool  # whether to receive payloads into pinned memory
+    pins_for: torch.device | None  # the accelerator for which payloads are received into pinned memory
 
     @property
     def num_free_slots(self) -> int:
@@ -89,7 +89,7 @@ class OneRank:
     bulk: dist.ProcessGroup | None = None
     num_free_slots = 1 << 30
     is_idle = True
-    pins_payloads = False
+    pins_for: torch.device | None = None
 
     def expect(self, fragment_sizes: Sequence[int], held: Sequence[Spans] | None = None) -> None:
         """Do nothing, because a single process stores all parameters and needs no transfers."""
@@ -139,11 +139,11 @@ class SeveralRanks:
         self._control = control
         self._payloads = bulk
         self.lag_steps = 2
-        self.pins_payloads = False
+        self.pins_for: torch.device | None = None
         self._fragment_sizes: Sequence[int] = ()
         self._scatter: Scatter  # set by expect(), before any payload
         self._window = max_planned_operations(0)
-        self._header = torch.zeros(_SIZE, dtype=torch.int64)  # the most recent one
+        self._header = torch.zeros(_SIZE, dtype=torch.int64, device="cpu")  # the most recent one
         self._arriving: dist.Work | None = None
         self._announced: list[Operation] = []  # in the last header; known on rank 0 only
         self._starter: Transfer | None = None  # runs _start_announced() for the last header
@@ -174,17 +174,17 @@ class SeveralRanks:
         """Submit ``plan`` and return the plan from the previous step. Raises ``DiLoCoError`` if a rank has exited."""
         agreed = self._read()
         agreed.operations = self._executable()
-        header = torch.zeros(_SIZE, dtype=torch.int64)
+        header = torch.zeros(_SIZE, dtype=torch.int64, device="cpu")
         fields = [int(plan.control), plan.steps, plan.tokens, int(plan.interrupted)]
         fields += [int(pending.is_held) for pending in self._pending]
-        header[: len(fields)] = torch.tensor(fields)
+        header[: len(fields)] = torch.tensor(fields, device="cpu")
         if plan.operations:
             assert self.rank == 0
             assert len(plan.operations) <= _WINDOW - len(self._pending)
             rows = [(int(one.kind), one.fragment_index, one.outer_step) for one in plan.operations]
-            header[_HELD.stop : _HELD.stop + _FIELDS * len(rows)] = torch.tensor(rows).view(-1)
+            header[_HELD.stop : _HELD.stop + _FIELDS * len(rows)] = torch.tensor(rows, device="cpu").view(-1)
         if plan.schedule is not None:
-            header[_SCHEDULE] = torch.tensor(plan.schedule, dtype=torch.float64).view(torch.int64)
+            header[_SCHEDULE] = torch.tensor(plan.schedule, dtype=torch.float64, device="cpu").view(torch.int64)
         self._header = header
         self._announced = plan.operations
         self._arriving = self._control.allreduce([header])
@@ -200,9 +200,9 @@ class SeveralRanks:
         return self._broadcast(content, 0)
 
     def _broadcast(self, content: bytes | None, source: int) -> bytes:
-        size = torch.tensor([len(content or b"")])
+        size = torch.tensor([len(content or b"")], device="cpu")
         self._wait(self._payloads.broadcast(size, source))
-        values = torch.empty(int(size), dtype=torch.uint8)
+        values = torch.empty(int(size), dtype=torch.uint8, device="cpu")
         if self.rank == source and content:
             values.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))
         if values.numel():
@@ -220,7 +220,7 @@ class SeveralRanks:
         self.any(False)
 
     def any(self, is_true: bool) -> bool:
-        num_true = torch.tensor([int(is_true)])
+        num_true = torch.tensor([int(is_true)], device="cpu")
         self._wait(self._payloads.allreduce([num_true]))
         return int(num_true) > 0
 
@@ -279,7 +279,7 @@ class SeveralRanks:
             return _Pending(operation)
         if self.rank:
             size = self._scatter.num_values(operation.fragment_index, self.rank)
-            operation.payload = new_buffer(size, pin_memory=self.pins_payloads, is_inherited=False)
+            operation.payload = new_buffer(size, pinned_for=self.pins_for, is_inherited=False)
         assert operation.payload is not None
         return _Pending(operation, self._scatter.start(operation.fragment_index, operation.payload))
 

@@ -35,10 +35,10 @@ def share_node_memory(group: dist.ProcessGroup, size: int) -> NodeMemory:
     index. Hostnames are not used because they do not show whether two containers share memory. A rank that cannot open
     the file falls back to a private buffer and is treated as a separate node.
     """
-    name = torch.tensor([secrets.randbits(63), secrets.randbits(63)])
+    name = torch.tensor([secrets.randbits(63), secrets.randbits(63)], device="cpu")
     group.broadcast(name, 0).wait()
     path = _DIRECTORY / "hf-diloco-{:x}{:x}".format(*name.tolist())
-    heads = torch.zeros(group.size(), dtype=torch.int64)
+    heads = torch.zeros(group.size(), dtype=torch.int64, device="cpu")
     try:
         memory = _map(path, size + group.size())
         marks = memory[size:]

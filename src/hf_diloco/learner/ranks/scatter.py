@@ -149,7 +149,7 @@ def _within(spans: Spans, first: int, size: int) -> Spans:
 
 
 def _signal() -> Tensor:
-    return torch.zeros(1, dtype=torch.uint8)
+    return torch.zeros(1, dtype=torch.uint8, device="cpu")
 
 
 def _wait(works: Sequence[dist.Work]) -> None:
