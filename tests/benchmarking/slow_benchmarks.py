@@ -46,10 +46,10 @@ def test_faulty_learner_benchmark_runs(tmp_path):
     assert figures(output, "^equal learners: loss #, # updates merged")[1] > 50
 
 
-def test_grid_shows_what_a_short_recipe_loses_without_accumulation(tmp_path):
+def test_short_recipe_loses_no_more_without_accumulation(tmp_path):
     output = run_benchmark("grid.py --cells short --seeds 41 --results new.jsonl", tmp_path)
     without, divided = (figures(output, rf"short-{name}-accumulation \| \| # %")[0] for name in ("without", "with"))
-    assert divided < without / 2
+    assert without == pytest.approx(divided, abs=1)
 
 
 def test_grid_fine_tunes_a_hub_model(tmp_path, hub_environment):
@@ -75,7 +75,7 @@ def test_real_traffic_benchmark_uploads_less_than_bf16(tmp_path, hub_environment
 
 
 def test_callback_overhead_benchmark_runs(tmp_path):
-    output = run_benchmark("callback_overhead.py --steps 3", tmp_path, may_miss_target=True)
+    output = run_benchmark("callback_overhead.py --steps 3 --divided", tmp_path, may_miss_target=True)
     assert figures(output, "3 steps, # merges")[0] >= 24
     assert 0 < figures(output, "callback: mean # ms")[0] < figures(output, "step: mean # ms")[0]
 

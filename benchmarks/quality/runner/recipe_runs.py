@@ -87,6 +87,17 @@ class Job:
         )
 
     @property
+    def step_spec(self) -> StepSpec:
+        """The step that a real learner would declare. GRPO keeps the groups of its device batch."""
+        return StepSpec(
+            self.recipe.batch_size,
+            self.accumulation,
+            is_scalable=not self.recipe.uses_sgd,
+            device_batch=self.recipe.batch_size // self.accumulation,
+            divides_batch=self.recipe.task != "grpo",
+        )
+
+    @property
     def seconds_alone(self) -> float:
         """The time in which a reliable machine of speed 1 trains the recipe."""
         return self.recipe.num_steps * self.step_seconds
@@ -169,7 +180,7 @@ def start_run(job: Job, seed: int, record: Callable[..., object] = lambda kind, 
     recipe = job.recipe
     learners = [make_learner(recipe, seed) for _ in range(job.num_machines)]
     for learner in learners:
-        learner.step_spec = StepSpec(recipe.batch_size, job.accumulation, is_scalable=not recipe.uses_sgd)
+        learner.step_spec = job.step_spec
         if job.failures and job.failures.keeps_optimizer:
             learner.forget = lambda: None
     size = replace(real_size(TASKS[recipe.task]), num_syncer_cores=job.num_syncer_cores)
@@ -205,10 +216,11 @@ def global_loss(run: VirtualRun, recipe: Recipe) -> float:
 
 
 def _train_ideally(job: Job, seed: int) -> Outcome:
-    """Train on one device batch of each machine per step, and return the best result of three learning rates."""
-    growth = max(job.num_machines // job.accumulation, 1)
+    """Train on the smallest batch that gives each machine work, and return the best result of three rates."""
+    growth = max(job.num_machines // (job.accumulation * job.step_spec.num_slices), 1)
     recipe = replace(job.recipe, batch_size=job.recipe.batch_size * growth, num_steps=job.recipe.num_steps // growth)
-    loss = min(train_alone(replace(recipe, lr=recipe.lr * growth**power), seed).loss for power in (0, 0.5, 1))
+    rates = {recipe.lr * growth**power for power in (0, 0.5, 1)}
+    loss = min(train_alone(replace(recipe, lr=lr), seed).loss for lr in rates)
     return Outcome(loss, job.seconds_alone / job.num_machines, mean_interval=1, machine_seconds=job.seconds_alone)
 
 
