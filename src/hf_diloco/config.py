@@ -157,6 +157,11 @@ class DiLoCoPlugin(_PrivateState):
     epochs: float | None = _setting(None, "Length of the run in epochs. Overrides the length that the script sets.")
     num_epochs: float | None = _setting(None, "Number of epochs that an Accelerate loop trains.")
     total_steps: int | None = _setting(None, "Number of optimizer steps that an Accelerate loop trains.")
+    divide_batch: str = _setting(
+        "auto",
+        "Whether the learner may train a part of its device batch: on, off, or auto, which keeps the batch of a loss "
+        "that compares examples.",
+    )
     warmup_keeps: str = _setting(
         "share",
         "What the warm-up and final decay of an Accelerate loop keep when learners share epochs or tokens: share (of "
@@ -181,6 +186,7 @@ class DiLoCoPlugin(_PrivateState):
         for name in ("epochs", "num_epochs", "total_steps", "shutdown_seconds"):
             value = getattr(self, name)
             require(self, name, value is None or 0 < value < math.inf, "a finite number above 0")
+        require(self, "divide_batch", self.divide_batch in ("auto", "on", "off"), "auto, on or off")
         require(self, "warmup_keeps", self.warmup_keeps in ("share", "steps"), "share or steps")
         if self.num_epochs and self.total_steps:
             epochs, steps = Setting("num_epochs", self.num_epochs), Setting("total_steps", self.total_steps)

@@ -103,6 +103,25 @@ def first_epoch(stream, **options):
             assert found.setdefault((lease.key, offset), batch.inputs[0]) == batch.inputs[0]
 
 
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_divided_batches_are_cut_from_the_same_examples(num_workers):
+    source = describe(datasets.Dataset.from_dict({"id": range(400)}).to_iterable_dataset(4), num_workers=num_workers)
+    readers = open_reader(source), open_reader(source)
+    whole, divided = (batches(reader, whole_shards(source, 0)) for reader in readers)
+    found = []
+    for share in 1, 0.25, 1:
+        readers[1].sizes.follow(share)
+        found += islice(divided, 7)
+    # A worker has collated two batches in advance.
+    middle = [10, 10, 3, 2, 3, 2, 3] if num_workers else [3, 2, 3, 2, 3, 2, 3]
+    assert [len(batch.inputs) for batch in found] == [10] * 7 + middle + [10] * 7
+    assert all(sum(stop - start for _, start, stop in batch.reads) == len(batch.inputs) for batch in found)
+    examples = [example for batch in found for example in batch.inputs]
+    assert examples == [example for batch in islice(whole, 21) for example in batch.inputs][: len(examples)]
+    for reader in readers:
+        reader.close()
+
+
 def pack_pairs(batch):
     return {"id": batch["id"][::2]}
 

@@ -40,6 +40,21 @@ def test_batch_is_divided_by_speed(speeds, num_parts, counts, growth):
     assert batch_growth(2 * num_parts, contributors, counts) == pytest.approx(growth, abs=0.01)
 
 
+@pytest.mark.parametrize(
+    ("speeds", "num_parts", "counts", "growth"),
+    [
+        ([1, 1.05, 0.95, 1], 1, [1 / 4] * 4, 1),
+        ([1, 1, 1], 1, [1 / 3] * 3, 1),
+        ([3, 1], 2, [1.5, 0.5], 1),
+        ([1] * 16, 1, [1 / 8] * 16, 2),
+    ],
+)
+def test_device_batch_is_divided_down_to_one_example(speeds, num_parts, counts, growth):
+    contributors = [Contributor(speed, 8, num_parts, num_slices=8) for speed in speeds]
+    assert divide_batch(8 * num_parts, contributors) == pytest.approx(counts)
+    assert batch_growth(8 * num_parts, contributors, counts) == pytest.approx(growth, abs=0.01)
+
+
 def test_learner_with_smaller_device_batch_takes_more_batches():
     assert divide_batch(16, [Contributor(1, 4, 4), Contributor(1, 1, 16)]) == [2, 8]
 

@@ -8,9 +8,11 @@ from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.learner.counters import Counters
 from hf_diloco.protocol.learner.step_examples import StepRead, count_examples
 from hf_diloco.protocol.pace import StepTimer
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import Schedule, StepSpec
 
 pytestmark = pytest.mark.fast
+
+DIVISIBLE = StepSpec(8, num_parts=2)
 
 
 def test_epochs_count_as_the_steps_of_one_machine_however_they_are_divided():
@@ -22,7 +24,7 @@ def test_epochs_count_as_the_steps_of_one_machine_however_they_are_divided():
         while position < 3 * spec.epoch_size:
             _, (_, epoch_end) = spec.epoch_at(position)
             end = min(position + draw.randint(1, spec.step_size), epoch_end)
-            num_counted += count_examples(StepRead.of(((position, end),), spec), schedule, is_divisible=True)
+            num_counted += count_examples(StepRead.of(((position, end),), spec), schedule, DIVISIBLE)
             position = end
         assert num_counted == spec.steps_until(position) * spec.step_size
 
@@ -40,14 +42,14 @@ def test_epochs_count_as_the_steps_of_one_machine_however_they_are_divided():
 )
 def test_count_of_an_undivided_step(read, recipe_batch, is_divisible, expected):
     schedule = Schedule(recipe_batch=recipe_batch, step_examples=8)
-    assert count_examples(read, schedule, is_divisible=is_divisible) == expected
+    assert count_examples(read, schedule, DIVISIBLE if is_divisible else StepSpec(8)) == expected
 
 
 def test_examples_are_counted_with_their_step_when_its_tokens_arrive_late():
     counters = Counters()
     for num_examples in 2, 4, 6:
         counters.record_read(StepRead(num_examples))
-        counters.end_step(Schedule(), is_divisible=True)
+        counters.end_step(Schedule(), DIVISIBLE)
     counters.count(num_steps=1, num_tokens=20)
     assert counters.work == (1, 20, 2, 0)
     counters.count(num_steps=2, num_tokens=100)

@@ -254,8 +254,7 @@ class Comparison:
         if any(machine.recipe != self._recipe for machine in machines):
             return
         speeds = [1 / machine.example_seconds for machine in machines]
-        num_parts = 1 if self._recipe.shape == "by hand" else self._recipe.accumulation
-        if num_parts * min(speeds) >= sum(speeds):
+        if self._recipe.num_parts * min(speeds) >= sum(speeds):
             factor = median(step.applied_rate / step.scheduled_rate for step in self._merged if step.scheduled_rate)
             if factor > 1 + _SCALING_TOLERANCE:
                 yield f"batch: it could be divided, but the rate is multiplied by {factor:.3g}"
@@ -267,7 +266,7 @@ class Comparison:
             yield f"status: the recipe has {found[0]} steps of {found[1]} examples"
 
     def _check_losses(self) -> Iterator[str]:
-        # Such a loop is never divided, and gives the short steps at the end of its data less weight by itself.
+        # Such a loop gives the short steps at the end of its data less weight by itself.
         if self._recipe.shape == "by hand":
             return
         for attempt in self._finishers:

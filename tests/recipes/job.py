@@ -175,12 +175,15 @@ class Job:
         main = partial(hf_diloco, "syncer", listen=_ADDRESS, run_dir=self.path, no_tls=True, **given)
         self.syncers.append(Program("syncer", main))
 
-    def join(self, machine: Machine, recipe: Recipe | None = None, epochs: int | None = None) -> Script:
+    def join(
+        self, machine: Machine, recipe: Recipe | None = None, epochs: int | None = None, **settings: str
+    ) -> Script:
         """Start the script on a machine, with that machine's usual arguments or with those of `recipe`."""
         learner_id = self.scenario.machines.index(machine)
         epochs = epochs or (machine.recipe.num_epochs if self.scenario.states_length else None)
         attempt = Attempt(machine, recipe or machine.recipe, self.outputs / f"machine-{learner_id}", self.steps)
-        self.scripts.append(Script(attempt, as_variables(syncer=_ADDRESS, learner_id=learner_id, epochs=epochs)))
+        variables = as_variables(syncer=_ADDRESS, learner_id=learner_id, epochs=epochs, **settings)
+        self.scripts.append(Script(attempt, variables))
         return self.scripts[-1]
 
     def wait_until(self, condition: Callable[[], object]) -> bool:

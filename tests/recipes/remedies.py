@@ -38,23 +38,26 @@ class Expected(NamedTuple):
     rate_factor: float = 1.0
 
 
-def smaller_batch(job: Job) -> Expected:
-    """Restart three learners whose combined batch is too large. A loop that counts by itself needs an edit."""
+def divided_batch(job: Job) -> Expected:
+    """Restart three learners that have kept their device batch, with the setting that divides it."""
     job.start()
-    text, batch_size, accumulation = _read(
-        job, r"(?:No setting|Restart the).*batch_size=(\d+) and gradient_accumulation_steps=(\d+)"
-    )
+    _read(job, "restart the learners with HF_DILOCO_DIVIDE_BATCH=on")
     recipe = job.scenario.recipe
-    needs_edit = "accelerator.accumulate" in text
-    assert needs_edit == (recipe.shape == "by hand")
-    shape = _loop_shape(recipe) if needs_edit else recipe.shape
-    _restart(job, replace(recipe, shape=shape, batch_size=batch_size, accumulation=accumulation))
-    # A loop that counts its steps starts again at 0, and takes all of them if the run is nearly as long.
-    return Expected(num_examples=_NUM_EXAMPLES + (count(job.steps) if shape == "break" else 0))
+    _restart(job, recipe, divide_batch="on")
+    # A loop that counts its steps and has no accumulation stays eight of them ahead.
+    return Expected(num_examples=_NUM_EXAMPLES + (8 * _BATCH if recipe.shape == "break" else 0))
 
 
-def smaller_batch_without_edit(job: Job) -> Expected:
-    """Restart them with these settings alone. The loop's scheduler then no longer shows its epochs."""
+def edited_loop(job: Job) -> Expected:
+    """Let the accelerator count the batches of a loop whose combined batch is too large."""
+    job.start()
+    _, accumulation = _read(job, r"edit the script: pass gradient_accumulation_steps=(\d+)")
+    _restart(job, replace(job.scenario.recipe, shape="epochs", accumulation=accumulation))
+    return Expected()
+
+
+def epochs_of_accumulating_loop(job: Job) -> Expected:
+    """Restart learners with a loop that accumulates by its own count, whose scheduler no longer shows its epochs."""
     job.start()
     _read(job, "combined batch")
     recipe = replace(job.scenario.recipe, batch_size=2, accumulation=3)
@@ -155,12 +158,12 @@ def _read(job: Job, pattern: str) -> tuple:
     return found[0], *map(int, found.groups())
 
 
-def _restart(job: Job, recipe: Recipe, epochs: int | None = None) -> None:
+def _restart(job: Job, recipe: Recipe, epochs: int | None = None, **settings: str) -> None:
     for script in job.scripts:
         script.terminate()
     job.wait_until(lambda: not any(script.process.is_alive for script in job.scripts))
     for machine in job.scenario.machines:
-        job.join(machine, recipe, epochs)
+        job.join(machine, recipe, epochs, **settings)
 
 
 def _stop(job: Job) -> None:
@@ -194,10 +197,6 @@ def _join_with_twice_the_length(job: Job) -> Machine:
     return machine
 
 
-def _loop_shape(recipe: Recipe) -> Shape:
-    return "break" if recipe.max_steps else "epochs"
-
-
 class Case(NamedTuple):
     follow: Callable[[Job], Expected]
     shape: Shape
@@ -212,11 +211,12 @@ _BY_EPOCHS_SHAPES: list[Shape] = ["trainer", "epochs", "by hand"]
 _BY_STEPS_SHAPES: list[Shape] = ["trainer", "break", "by hand"]
 
 CASES = [
-    *(Case(smaller_batch, shape, 3, _WHOLE | {"save_steps": 2}) for shape in _BY_EPOCHS_SHAPES),
-    Case(smaller_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "stream"}),
-    Case(smaller_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "files"}),
-    Case(smaller_batch, "break", 3, _WHOLE | _BY_STEPS),
-    Case(smaller_batch_without_edit, "by hand", 3, _WHOLE),
+    *(Case(divided_batch, shape, 3, _WHOLE | {"save_steps": 2}) for shape in ("trainer", "epochs")),
+    Case(edited_loop, "by hand", 3, {"save_steps": 2}, states_length=True),
+    Case(divided_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "stream"}),
+    Case(divided_batch, "trainer", 3, _WHOLE | _BY_STEPS | {"data": "files"}),
+    Case(divided_batch, "break", 3, _WHOLE | _BY_STEPS),
+    Case(epochs_of_accumulating_loop, "by hand", 3, _WHOLE),
     Case(explicit_epochs, "by hand", 3, {}),
     Case(explicit_steps, "by hand", 1, _BY_STEPS),
     *(Case(stated_batch, shape, 2, _BY_STEPS, shape == "by hand") for shape in _BY_STEPS_SHAPES),
@@ -263,6 +263,7 @@ def _scenario(case: Case) -> Scenario:
         save_steps=0,
         saves_in_loop=False,
         finds_batch_size=False,
+        compares_examples=True,
     )
     recipe = replace(recipe, **case.changes)
     return Scenario(

@@ -32,6 +32,7 @@ class Recipe:
         token_budget: The most tokens in a batch, or 0 for batches of one size. `batch_size` is then about the mean.
         best_after: The steps in the model with the lowest held-out loss, or 0 if Trainer selects no best model.
         phase_step: The exact step for which a Trainer's callback waits, or 0 for none.
+        compares_examples: Whether the loss has a term over the whole batch, so that learners must not divide it.
     """
 
     shape: Shape
@@ -52,10 +53,17 @@ class Recipe:
     best_after: int = 0
     phase_step: int = 0
     peak_rate: float = PEAK_RATE
+    compares_examples: bool = False
 
     @property
     def step_size(self) -> int:
         return self.batch_size * self.accumulation
+
+    @property
+    def num_parts(self) -> int:
+        """The smallest parts into which learners can divide a step."""
+        num_batches = 1 if self.shape == "by hand" else self.accumulation
+        return num_batches * (1 if self.compares_examples or self.token_budget else self.batch_size)
 
 
 @dataclass(frozen=True)
@@ -95,6 +103,7 @@ class Scenario:
         rate = "" if self.recipe.rate_source == "scheduler" else f", rate from {self.recipe.rate_source}"
         budget = ", token budget" if self.recipe.token_budget else ""
         kind += "best-model " if self.recipe.best_after else ""
+        kind += "contrastive " if self.recipe.compares_examples else ""
         return f"{kind}{self.recipe.shape} by {unit}{rate}{budget}, {len(self.machines)} machines, {self.event}"
 
 
@@ -108,6 +117,8 @@ def draw_scenario(seed: int) -> Scenario:
     if event != "lost_run":
         recipe = _draw_selection(random.Random(f"{seed} selection"), recipe)
     recipe = dataclasses.replace(recipe, phase_step=random.Random(f"{seed} phase").choice([0, 3, 3, 8, 17, 27]))
+    if recipe.loss not in ("sft", "dpo") and random.Random(f"{seed} coupling").random() < 0.25:
+        recipe = dataclasses.replace(recipe, compares_examples=True)
     if recipe.token_budget and event == "failed_attempt":
         event = "other_budget" if num_machines > 1 else "none"
     step_seconds = log_uniform(rng, 0.3, 60.0)

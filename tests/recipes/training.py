@@ -75,13 +75,24 @@ class Attempt:
         return [step for step in self.job_steps if step.attempt is self]
 
 
+class Terms(torch.nn.Module):
+    """A layer that gives each example the two terms of the loss, so that a learner can measure how they are reduced."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(2))
+
+    def forward(self, num_examples: int) -> Tensor:
+        return self.weight.expand(num_examples, 2) + (torch.tensor([4.0, 0.5]) - self.weight.detach())
+
+
 class Model(torch.nn.Module):
     """Takes its machine's time for a batch, and returns the mean loss. Each token has a loss of 4, with gradient 1."""
 
     def __init__(self, attempt: Attempt) -> None:
         super().__init__()
         self.marks = torch.nn.ParameterList(torch.zeros(_NUM_MARKS) for _ in range(3))
-        self.weights = torch.nn.Parameter(torch.zeros(2))
+        self.terms = Terms()
         self._attempt = attempt
         self._batches: list[tuple[float, list[int]]] = []
         self._rates: list[float] = []
@@ -92,11 +103,10 @@ class Model(torch.nn.Module):
             raise torch.OutOfMemoryError("CUDA out of memory.")
         self._batches.append((scheduler.now, input_ids[:, 0].tolist()))
         scheduler.sleep(len(input_ids) * machine.example_seconds * scheduler.rng.uniform(0.95, 1.05))
-        return {"loss": self._term(0, 4.0)}
-
-    def _term(self, index: int, value: float) -> Tensor:
-        weight = self.weights[index]
-        return weight + (value - weight.item())
+        losses = self.terms(len(input_ids))[:, 0]
+        if self._attempt.recipe.compares_examples:
+            return {"loss": losses.mean() + 0 * losses.logsumexp(0)}
+        return {"loss": losses.mean()}
 
     def new_optimizer(self) -> torch.optim.Optimizer:
         """Create the optimizer. Its hooks precede those of hf-diloco, so they see the rate before and after scaling."""
@@ -111,7 +121,7 @@ class Model(torch.nn.Module):
 
     def _record_step(self, *_: object) -> None:
         attempt, steps = self._attempt, self._attempt.job_steps
-        if self.weights.grad is None:
+        if self.terms.weight.grad is None:
             attempt.num_idle_steps += 1
         else:
             assert len(steps) < _NUM_MARKS, "the run does not end, although its learners keep training"
@@ -119,7 +129,7 @@ class Model(torch.nn.Module):
                 marks.data[len(steps)] = 1.0
             began_at = self._batches[0][0]
             examples = [example for _, batch in self._batches for example in batch]
-            gradients = self.weights.grad.tolist()
+            gradients = self.terms.weight.grad.tolist()
             member = current_membership()
             factor = member.learner.schedule.rate_factor if member else 1.0
             steps.append(
@@ -137,7 +147,7 @@ class TokenModel(Model):
         if kwargs.get("num_items_in_batch") is not None:
             loss = loss * attention_mask.sum() / kwargs["num_items_in_batch"]
         if self._attempt.recipe.loss == "auxiliary":
-            loss = loss + self._term(1, 0.5)
+            loss = loss + self.terms(len(input_ids))[:, 1].mean()
         return {"loss": loss}
 
 

@@ -1,9 +1,9 @@
 """Keeps the batch of a recipe when more or fewer learners train it, and adapts the optimizer where that fails.
 
 The learners first divide the recipe's gradient accumulation in proportion to their speed. A learner whose share is 1.5
-batches alternates between one and two, but none takes less than one or more than its script. What remains is the
-*growth* G, the combined batch over the recipe's. With a learner's examples per second r, its mean batch b and the
-recipe's batch B:
+batches alternates between one and two, and none takes more than its script. One whose share is less than a batch takes
+some of its examples, if its loss allows that, and at least one per rank. What remains is the *growth* G, the combined
+batch over the recipe's. With a learner's examples per second r, its mean batch b and the recipe's batch B:
 
     G = Σ r / (B · n)        n = Σ r · (r / b) / Σ r
 
@@ -38,11 +38,12 @@ _WHOLE_PARTS_TOLERANCE = 0.1
 
 
 class Contributor(NamedTuple):
-    """The speed of a learner, and the ways in which its step can be shortened."""
+    """The speed of a learner, and the ways in which its step can be shortened. A part has ``num_slices`` pieces."""
 
     examples_per_second: float
     part_size: float
     num_parts: int
+    num_slices: int = 1
 
 
 class Scaling(NamedTuple):
@@ -54,14 +55,26 @@ class Scaling(NamedTuple):
 
 
 def divide_batch(recipe_batch: float, contributors: Sequence[Contributor]) -> list[float]:
-    """Return how many parts of its step each learner takes on average, from one to all of them."""
+    """Return how many parts of its step each learner takes on average, from one slice to all parts."""
     step_seconds = recipe_batch / sum(one.examples_per_second for one in contributors)
     counts = [step_seconds * one.examples_per_second / one.part_size for one in contributors]
-    whole_batch = sum(round(count) * one.part_size for count, one in zip(counts, contributors, strict=True))
-    are_nearly_whole = all(math.isclose(count, round(count), rel_tol=_WHOLE_PARTS_TOLERANCE) for count in counts)
+    whole_counts = [_nearest_whole(count, one) for count, one in zip(counts, contributors, strict=True)]
+    whole_batch = sum(count * one.part_size for count, one in zip(whole_counts, contributors, strict=True))
+    are_nearly_whole = all(map(_is_near, counts, whole_counts))
     if are_nearly_whole and math.isclose(whole_batch, recipe_batch):
-        counts = [round(count) for count in counts]
-    return [min(max(count, 1), one.num_parts) for count, one in zip(counts, contributors, strict=True)]
+        counts = whole_counts
+    return [min(max(count, 1 / one.num_slices), one.num_parts) for count, one in zip(counts, contributors, strict=True)]
+
+
+def _nearest_whole(count: float, contributor: Contributor) -> float:
+    """Round to whole parts, or to whole slices if the count is clearly less than one part."""
+    if count >= 1 or _is_near(count, 1):
+        return round(count)
+    return round(count * contributor.num_slices) / contributor.num_slices
+
+
+def _is_near(count: float, whole_count: float) -> bool:
+    return math.isclose(count, whole_count, rel_tol=_WHOLE_PARTS_TOLERANCE)
 
 
 def batch_growth(recipe_batch: float, contributors: Sequence[Contributor], counts: Sequence[float]) -> float:

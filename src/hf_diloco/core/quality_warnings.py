@@ -50,5 +50,5 @@ def large_batch_warning(batch_growth: float | None, *, is_planned: bool = False)
     verb = "would be" if is_planned else "was"
     return (
         f"The combined batch {verb} {batch_growth:.1f} times the recipe's, {LARGE_BATCH_RISK}. Use fewer learners, "
-        "or a smaller device batch with more gradient accumulation in Trainer or `accelerator.accumulate`."
+        "or tune a recipe with a larger batch."
     )

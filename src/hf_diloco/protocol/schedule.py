@@ -43,10 +43,12 @@ class StepSpec(NamedTuple):
         is_scalable: Whether the optimizer may be scaled with the combined batch.
         may_shrink: Whether the script lowers its batch when it runs out of memory.
         takes_all_steps: Whether the script runs to its own last step, however soon the recipe's examples are trained.
-        device_batch: The examples of a batch on one device, or 0 if no smaller batch would let learners share a step.
+        device_batch: The examples of a batch on one device, or 0 if that is unknown.
         num_by_hand: How many declared steps a loop accumulates by its own count, or 0 until the learner has seen that.
         counts_by_itself: Whether a loop decides when to step, instead of ``accelerator.accumulate``.
         count_varies: Whether the loop has changed that count while it trained, as in a warm-up of the batch.
+        divides_batch: Whether the learner can train a part of a device batch. With None, it expects to, but trains
+            whole ones until it has checked that.
     """
 
     num_examples: int = 0
@@ -58,11 +60,29 @@ class StepSpec(NamedTuple):
     num_by_hand: int = 1
     counts_by_itself: bool = False
     count_varies: bool = False
+    divides_batch: bool | None = False
 
     @property
     def num_divisible_parts(self) -> int:
-        """The parts into which the run can divide the step."""
+        """The batches, of which the run can leave out all but one. A loop that counts them has a single part."""
         return 1 if self.counts_by_itself else self.num_parts
+
+    @property
+    def num_slices(self) -> int:
+        """The pieces of one example per rank into which the run may divide each of those parts."""
+        return 1 if self.divides_batch is False else max(self.device_batch, 1)
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether the run may shorten the step in either way."""
+        return self.num_divisible_parts * self.num_slices > 1
+
+    def num_units(self, batch_share: float) -> int:
+        """Return the units in which a learner counts its step: whole batches if they suffice, and otherwise slices."""
+        num_parts = self.num_divisible_parts
+        return (
+            num_parts * self.num_slices if self.divides_batch and round(num_parts * batch_share, 9) < 1 else num_parts
+        )
 
 
 class Schedule(NamedTuple):

@@ -93,7 +93,8 @@ def test_changed_accumulation_trains_the_batches_that_it_trains_alone(run, caplo
 
 
 @pytest.mark.parametrize(("read", "num_warnings"), [(int, 1), (recipe_step, 0), (None, 0)])
-def test_callback_that_may_wait_for_a_step_is_warned_once(run, caplog, read, num_warnings):
+def test_callback_that_may_wait_for_a_step_is_warned_once(run, caplog, monkeypatch, read, num_warnings):
+    monkeypatch.setenv("HF_DILOCO_DIVIDE_BATCH", "off")
     run = run(recipe_learners=1, recipe_batch_size=1)
     trainer = learner(run, 0, table(64), max_steps=32)
     trainer.remove_callback(trainer.recorder)

@@ -97,5 +97,5 @@ def test_steps_of_two_sizes_have_the_loss_and_the_mean_gradient_of_whole_ones(tr
 def test_tokens_keep_the_weight_that_they_have_in_a_whole_step(train, kind):
     losses, gradients = train(kind, [1, 9] * 10 + [0], mean_batches=1)
     assert losses == pytest.approx([3] * 20 + [0], abs=1e-3)
-    # The three other batches of the script's step have 5 labels on average.
-    assert gradients[-3:, 0].tolist() == pytest.approx([4 * 1 / (1 + 15), 4 * 9 / (9 + 15), 0], rel=0.05)
+    # The script's steps have two short and two long answers.
+    assert gradients[-3:, 0].tolist() == pytest.approx([4 * 1 / 20, 4 * 9 / 20, 0])

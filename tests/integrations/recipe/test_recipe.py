@@ -121,7 +121,7 @@ def test_unmeasured_optimizer_keeps_its_rate(run):
 
 def test_trainer_that_prepares_batches_ahead_is_not_divided(tmp_path):
     trainer = make_trainer(tmp_path, gradient_accumulation_steps=3)
-    assert trainer_step(trainer) == StepSpec(12, 3, device_batch=4)
+    assert trainer_step(trainer) == StepSpec(12, 3)
     trainer.__class__ = type("Generating", (Trainer,), {"_prepare_inputs": lambda self, inputs: inputs})
     assert trainer_step(trainer) == StepSpec(12, 1)
 

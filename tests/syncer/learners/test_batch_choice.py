@@ -174,15 +174,17 @@ def test_resume_with_the_same_stated_size_keeps_the_multiplied_batch():
     ("num_learners", "own_step", "remedy"),
     [
         (2, step(8, device_batch=8), None),
-        (3, step(6, device_batch=6), "Restart the learners with per_device_train_batch_size=2 and .*_steps=3,"),
+        (3, step(6, device_batch=6), "keeps its device batch of 6 examples.*HF_DILOCO_DIVIDE_BATCH=on"),
+        (3, step(6, device_batch=6, divides_batch=True), None),
+        (3, step(6, device_batch=6, divides_batch=None), None),
         (3, step(6, num_parts=3, device_batch=2), None),
-        (6, step(24, num_parts=2, device_batch=12), "per_device_train_batch_size=4 and .*_steps=6,"),
-        (3, step(32, device_batch=4), "per_device_train_batch_size=1 and .*_steps=4,"),
+        (6, step(24, num_parts=2, device_batch=12), "keeps its device batch of 12 examples"),
+        (6, step(2, device_batch=2, divides_batch=True), "cannot be divided further"),
         (3, step(8, device_batch=1), "cannot be divided further"),
         (3, step(8), "cannot be divided further"),
-        (3, step(6, device_batch=6, counts_by_itself=True), "edit the script.*size=2 and .*_steps=3"),
-        (3, step(8, num_parts=4, device_batch=2, counts_by_itself=True), "edit the script.*size=2 and .*_steps=4"),
-        (3, step(2, num_by_hand=4, device_batch=2, counts_by_itself=True), "edit the script.*size=2 and .*_steps=4"),
+        (3, step(6, device_batch=6, counts_by_itself=True), "keeps its device batch of 6 examples"),
+        (3, step(8, num_parts=4, device_batch=2, counts_by_itself=True), "edit the script.*_steps=4"),
+        (3, step(2, num_by_hand=4, device_batch=2, counts_by_itself=True), "edit the script.*_steps=4"),
     ],
 )
 def test_batch_above_twice_the_recipes_gets_one_warning_with_its_remedy(num_learners, own_step, remedy):

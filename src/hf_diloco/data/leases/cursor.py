@@ -264,10 +264,11 @@ class DataCursor:
         """Return a request for more training data, or ``None`` if no request is needed yet."""
         if self._request is not None or self._script is not None or self.is_complete:
             return None
-        # Leases are multiples of this size. It consists of whole batches, so that none is padded or dropped.
+        # Leases are multiples of this size. It consists of the batches that the learner cuts, so that none is padded.
         step = progress.step_spec
-        num_batches = progress.schedule.largest_part(step.num_divisible_parts)
-        self._stock.step_size = self.spec.step_size * (step.num_by_hand or 1) * num_batches // step.num_divisible_parts
+        num_units = step.num_units(progress.schedule.batch_share)
+        max_units = progress.schedule.largest_part(num_units)
+        self._stock.step_size = self.spec.step_size * (step.num_by_hand or 1) * max_units // num_units
         outlook = self._outlook(progress)
         if not (self._must_request or self.has_news):
             is_early = not outlook.num_new and now < self._requested_at + _POLL_SECONDS
@@ -292,7 +293,7 @@ class DataCursor:
             attempt=self._attempt if self.has_attempt else None,
             faults=tuple(self._faults),
             step_size=self._stock.step_size,
-            step_fill=progress.schedule.mean_part(step.num_divisible_parts) / num_batches,
+            step_fill=progress.schedule.mean_part(num_units) / max_units,
             num_bad_batches=self._num_bad_received,
             **wanted._asdict(),
         )

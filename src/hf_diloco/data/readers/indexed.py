@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader
 
 from hf_diloco.core.spans import SpanQueue, Spans
-from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.batch import Batch, BatchSizes, Part
 from hf_diloco.data.readers.orders import epoch_order
 from hf_diloco.data.sources.fingerprint import digest_of, probe_table, seeded
 from hf_diloco.data.sources.sampler_order import NUM_COMPARED
@@ -24,7 +24,8 @@ from hf_diloco.protocol.data_records import DataPlan, DataSpec
 class TableReader:
     """Loads batches from a map-style dataset."""
 
-    def __init__(self, source: Source, plan: DataPlan) -> None:
+    def __init__(self, source: Source, plan: DataPlan, sizes: BatchSizes | None = None) -> None:
+        self.sizes = sizes or BatchSizes(source.batch_size, source.num_ranks)
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends: tuple[int, ...] = ()
@@ -34,7 +35,7 @@ class TableReader:
         self._seed = plan.spec.seed
         self._checked_epoch = 0  # learners compare the first epoch when they join
         kind = _GenerationSampler if source.spec.can_regroup else _QueueSampler
-        self._sampler = kind(source, plan.spec, self.queue)
+        self._sampler = kind(source, plan.spec, self.queue, self.sizes)
         self._loader: Iterable[Any]
         if source.order is not None:
             self._loader = with_batches(source.loader, self._sampler)
@@ -64,7 +65,7 @@ class TableReader:
             self._check(epoch)
         for inputs in self._loader:
             sampled = self._sampler.in_flight.popleft()
-            yield Batch(inputs, epoch, sampled.spans, sampled.num_padded)
+            yield Batch(inputs, epoch, sampled.spans, sampled.num_padded, sampled.part)
 
     def close(self) -> None:
         """Stop persistent workers."""
@@ -91,16 +92,18 @@ class _Sampled(NamedTuple):
     spans: Spans
     num_padded: int
     blamed: Spans  # if loading fails
+    part: Part | None = None
 
 
 class _QueueSampler:
     """A batch sampler that reads dataset positions from a queue. It runs in the main process, not in the workers."""
 
-    def __init__(self, source: Source, spec: DataSpec, queue: SpanQueue) -> None:
+    def __init__(self, source: Source, spec: DataSpec, queue: SpanQueue, sizes: BatchSizes) -> None:
         self.in_flight: deque[_Sampled] = deque()
         self._source = source
         self._spec = spec
         self._queue = queue
+        self._sizes = sizes
         self._lookup = lru_cache(2)(partial(_lookup, source, spec))
         self._epoch, self._span = spec.epoch_at(0)
 
@@ -114,15 +117,17 @@ class _QueueSampler:
 
     def __iter__(self) -> Iterator[Any]:
         source, lookup, (first, last) = self._source, self._lookup(self._epoch), self._span
-        while spans := self._queue.take(source.batch_size, self._span):
+        while self._queue and first <= self._queue.head < last:
+            cut = self._sizes.take()
+            spans = self._queue.take(cut.size, self._span)
             offsets = [position - first for span in spans for position in range(*span)]
             if source.order is not None and source.order.is_per_rank:
                 own = [offset // source.num_ranks for offset in offsets if offset % source.num_ranks == source.rank]
                 own = own or [offsets[0] // source.num_ranks]
                 num_padded = max(source.num_ranks - len(offsets), 0)
             else:
-                own, num_padded = source.own_part(offsets, cycle(range(last - first)))
-            self.in_flight.append(_Sampled(spans, num_padded, blamed=spans))
+                own, num_padded = source.own_part(offsets, cycle(range(last - first)), is_divided=cut.is_divided)
+            self.in_flight.append(_Sampled(spans, num_padded, spans, cut.part(len(offsets) + num_padded)))
             yield lookup(own)
 
 

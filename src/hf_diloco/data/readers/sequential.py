@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from hf_diloco.core.spans import Span, SpanQueue, Spans, size_of
-from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.batch import Batch, BatchSizes
 from hf_diloco.data.readers.common_end import minimum_over_ranks, warn_of_unequal_ranks
 from hf_diloco.data.sources.batch_stream import BatchStream
 from hf_diloco.data.sources.fingerprint import PrivateRandomness, digest_of, example_digest
@@ -41,6 +41,7 @@ class StreamReader:
     """
 
     def __init__(self, source: Source, plan: DataPlan, group: dist.ProcessGroup | None = None) -> None:
+        self.sizes = BatchSizes(source.batch_size, source.num_ranks)
         self.queue = SpanQueue()
         self.dropped = SpanQueue()
         self.epoch_ends = plan.epoch_ends  # found by reading; packing can change the length from epoch to epoch
@@ -79,19 +80,20 @@ class StreamReader:
         while True:
             examples: list[Any] = []
             positions = SpanQueue()
-            while len(examples) < source.batch_size and self.queue and span[0] <= self.queue.head < span[1]:
+            cut = self.sizes.take()
+            while len(examples) < cut.size and self.queue and span[0] <= self.queue.head < span[1]:
                 if found := self._read(epoch, span, self.queue.head):
                     examples += found
                     positions.extend(self.queue.take(1))
                 else:
                     span = span[0], self.epoch_ends[epoch]
-            if not examples or (source.drop_last and len(examples) < source.batch_size):
+            if not examples or (source.drop_last and not cut.is_divided and len(examples) < cut.size):
                 self.dropped.extend(positions)
                 return
-            own, num_padded = source.own_part(examples, cycle(examples))
+            own, num_padded = source.own_part(examples, cycle(examples), is_divided=cut.is_divided)
             self.loading = tuple(positions)
             inputs, self.loading = source.collate(own), ()
-            yield Batch(inputs, epoch, tuple(positions), num_padded)
+            yield Batch(inputs, epoch, tuple(positions), num_padded, cut.part(len(examples) + num_padded))
 
     def close(self) -> None:
         """Stop the DataLoader workers."""

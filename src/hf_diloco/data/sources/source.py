@@ -70,10 +70,11 @@ class Source:
         """Equal for learners that store the examples alike. Only those can compare the content of later examples."""
         return self.spec.dataset if self.spec.sample is None else self.spec.sample.rows
 
-    def own_part(self, batch: list[_T], filler: Iterator[_T]) -> tuple[list[_T], int]:
+    def own_part(self, batch: list[_T], filler: Iterator[_T], *, is_divided: bool) -> tuple[list[_T], int]:
         """Pad a global batch if needed, and return this rank's slice along with the number of padding examples."""
-        num_padded = self.batch_size - len(batch) if self.num_ranks > 1 or self.drop_last else 0
-        size = self.batch_size // self.num_ranks
+        is_filled = not is_divided and (self.num_ranks > 1 or self.drop_last)
+        size = self.batch_size // self.num_ranks if is_filled else math.ceil(len(batch) / self.num_ranks)
+        num_padded = size * self.num_ranks - len(batch)
         return [*batch, *islice(filler, num_padded)][self.rank * size : (self.rank + 1) * size], num_padded
 
     def with_repetition(self, num_repeats: int, *, num_copies: int) -> Source:

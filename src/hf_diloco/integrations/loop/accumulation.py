@@ -29,7 +29,7 @@ def loop_step(accelerator: Any, dataloader: Any) -> StepSpec:
     # DeepSpeed divides the loss by the accumulation of its own configuration.
     if accelerator.distributed_type == DistributedType.DEEPSPEED:
         return step
-    return step._replace(num_parts=num_batches, device_batch=batch_size)
+    return step._replace(num_parts=num_batches)
 
 
 class DividedAccumulation:
@@ -37,7 +37,7 @@ class DividedAccumulation:
 
     The accelerator's count of batches starts ahead or is held back, so the script still sees its own
     ``gradient_accumulation_steps``. A loop that decides by itself when to step keeps its whole steps, and the syncer is
-    told so.
+    told so. Where one batch is too much, :meth:`plan_batches` asks for a part of it, in any loop.
 
     Attributes:
         num_spare_batches: The batches that the loop has left out. Only these can make a step longer than the script's,
@@ -47,7 +47,7 @@ class DividedAccumulation:
     def __init__(
         self, accelerator: Any, optimizer: Any, member: Membership, step: ObservedStep, budget: StepBudget, hooks: Hooks
     ) -> None:
-        step.is_divided = True
+        step.is_divided = member.division.step.num_parts > 1
         self._step = step
         self.num_spare_batches = 0
         self._accelerator = accelerator
@@ -59,7 +59,18 @@ class DividedAccumulation:
         self._is_step_due = False
         self._num_left_out = self._num_added = 0
         self._loss_factor = 1.0
-        hooks.override(accelerator, "accumulate", self._accumulate)
+        if step.is_divided:
+            hooks.override(accelerator, "accumulate", self._accumulate)
+        self.plan_batches()
+
+    @uncompiled
+    def plan_batches(self) -> None:
+        """Choose the size of the batches that are loaded next. Call this after each optimizer step."""
+        member, step = self._member, self._step
+        assert member.feed is not None
+        self._budget.has_longer_steps = step.is_divided
+        num_batches = int(self._accelerator.gradient_accumulation_steps) if step.is_divided else 1
+        member.division.follow(member.learner, member.feed, self._wanted_share(), num_batches, is_ready=step.is_known)
 
     def after_optimizer_step(self) -> None:
         """Record that the optimizer has taken a step."""
@@ -103,9 +114,13 @@ class DividedAccumulation:
 
     def _wanted_share(self) -> float:
         position, schedule = self._member.position, self._member.learner.schedule
+        if position.is_by_epochs and self._step.num_by_hand > 1:  # Its length was planned in batches.
+            budget = StepBudget(self._budget.num_steps // self._step.num_by_hand, self._budget.num_taken)
+            budget.has_longer_steps = False
+            return budget.share_with_reserve(schedule, position.share)
         if position.is_by_epochs:
             return self._budget.share_with_reserve(schedule, position.share)
-        if self._member.feed is None or not position.counts_recipe_steps:
+        if not position.counts_recipe_steps:
             return schedule.batch_share
         # Before this process has had another share, `count_examples` would take a short step for a whole one.
         self._has_divided |= schedule.batch_share != 1

@@ -27,11 +27,16 @@ class StepBudget:
         num_steps: All of them.
         num_taken: Those that it has taken, including before it resumed.
         epoch_step: The count of a resumed script that derives it from its epoch, as Transformers' examples can.
+
+    Attributes:
+        has_longer_steps: Whether a step can be longer than the script's, which takes gradient accumulation. Otherwise,
+            a loop that is left alone cannot catch up, so it stays ahead by the work that the others may lose.
     """
 
     def __init__(self, num_steps: int, num_taken: int, epoch_step: int = 0) -> None:
         self.num_steps = num_steps
         self.num_taken = num_taken
+        self.has_longer_steps = True
         self._num_doubtful = max(epoch_step - num_taken, 0)
         self._num_tolerated = max(math.ceil(LENGTH_TOLERANCE * num_steps), _MIN_TOLERATED_STEPS)
 
@@ -47,7 +52,7 @@ class StepBudget:
 
     def share_with_reserve(self, schedule: Schedule, progress: float) -> float:
         """Return the share of the next step for a loop that ends with the run, as it does in a run by epochs."""
-        num_reserved = min(self._num_tolerated, _MAX_RESERVE_STEPS)
+        num_reserved = max(min(self._num_tolerated, _MAX_RESERVE_STEPS), self._num_ahead(schedule))
         num_left = self.num_left - self._num_doubtful
         num_missing = (1 - progress) * schedule.recipe_steps + num_reserved - num_left
         return _corrected(schedule, max(num_missing, 0), num_left)
@@ -57,12 +62,17 @@ class StepBudget:
         num_run_steps = (1 - schedule.progress) * schedule.recipe_steps
         # The run does not wait for a loop that is far behind.
         num_left = self.num_left if self.num_left <= num_run_steps + self._num_tolerated else num_run_steps
-        num_missing = num_run_steps - schedule.surplus_steps - num_left
+        num_missing = num_run_steps - schedule.surplus_steps - num_left + self._num_ahead(schedule)
         # A learner that has always trained alone keeps the steps of plain training. One whose peers have just finished
         # also gets the whole batch, but must not delay the end with it.
         if schedule.batch_share == 1 and not has_divided:
             num_missing = max(num_missing, 0)
         return _corrected(schedule, num_missing, num_left)
+
+    def _num_ahead(self, schedule: Schedule) -> float:
+        if self.has_longer_steps:
+            return 0.0
+        return (1 - schedule.batch_share) * MAX_SHARE * min(self._num_tolerated, _MAX_RESERVE_STEPS)
 
 
 def _corrected(schedule: Schedule, num_missing: float, num_left: float) -> float:

@@ -46,6 +46,7 @@ class LoopData:
         self.may_skip = member.learner.global_step > 0
         self.counts_passes = False
         self.epoch = first_epoch  # the index of the epoch that the latest pass has read
+        self.batch: Batch | None = None  # the latest one that the loop has received
         self._accelerator = accelerator
         self._loader = dataloader
         self._own_length = len(dataloader) if member.position.is_by_epochs else 0
@@ -128,6 +129,7 @@ class LoopData:
                     num_left = self._num_batches_after(batch, number)
                     # A script that only inspects a batch may still compute its length from the dataloader.
                     set_pass_length(self._loader, None if self._is_probing and num_left else number + num_left)
+                self.batch = batch
                 self._has_stepped = False
                 self._is_reading_ahead = True
                 if self._is_probing:
@@ -159,9 +161,9 @@ class LoopData:
             return 0
         assert feed.spec.epoch_size is not None
         has_position = isinstance(feed, SpanFeed) and batch.spans
-        position = batch.spans[-1][1] if has_position else feed.position.num_read + feed.source.batch_size
+        position = batch.spans[-1][1] if has_position else feed.position.num_read + feed.sizes.largest
         num_left = min((batch.epoch + 1) * feed.spec.epoch_size, feed.spec.limit) - position
-        return max(math.ceil(num_left / (feed.source.batch_size * feed.num_readers)), 1)
+        return max(math.ceil(num_left / (feed.sizes.largest * feed.num_readers)), 1)
 
     def _is_last(self, number: int) -> bool:
         if self._member.position.is_by_epochs:

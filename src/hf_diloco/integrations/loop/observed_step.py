@@ -32,6 +32,11 @@ class ObservedStep:
         self._follows_skip = False
         self._num_updates = self._previous_count = self._num_other_counts = 0
 
+    @property
+    def is_known(self) -> bool:
+        """Whether the loop has shown how many batches it accumulates."""
+        return self._is_known
+
     def count_in(self, num_batches: int) -> int:
         """Return how many of the accelerator's steps an update with this many batches has."""
         return 1 if self.is_divided else max(num_batches // int(self._accelerator.gradient_accumulation_steps), 1)

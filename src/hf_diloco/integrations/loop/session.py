@@ -125,7 +125,7 @@ class LoopSession:
                 self.reseed(setup.dataloader)
             if setup.accelerator is not None:
                 self._hooks.callback(around_steps(inner_optimizer(setup.optimizer), after=self._count_update))
-            if member.learner.has_recipe and step.num_parts > 1:
+            if member.learner.has_recipe and member.feed is not None:
                 self.accumulation = DividedAccumulation(
                     setup.accelerator, setup.optimizer, member, self.observed, self.budget, self._hooks
                 )
@@ -154,7 +154,12 @@ class LoopSession:
 
     def scaled(self, loss: Any) -> Any:
         """Return the loss to pass to ``accelerator.backward``."""
-        return self.accumulation.scaled(loss) if self.accumulation and self.is_open else loss
+        if self.accumulation is None or not self.is_open:
+            return loss
+        if self.data is not None and (batch := self.data.batch) is not None:
+            self.member.division.measure(loss, batch)
+            loss = self.member.division.weights.weighted(loss, batch)
+        return self.accumulation.scaled(loss)
 
     def step(self, loss: float | torch.Tensor | None) -> bool:
         """Synchronize the fragments that are due after a training batch. Returns False if training is over."""
@@ -180,6 +185,8 @@ class LoopSession:
         with saving_on_failure(member, setup.save_checkpoint):
             continues = all(member.step(loss=self._loss.get()) for _ in range(num_updates))
         member.evaluate(member.shutdown.evaluate)
+        if continues and num_updates and self.accumulation is not None:
+            self.accumulation.plan_batches()
         if at_update:  # otherwise `after_micro_batch` decides
             self.exit_if_preempted()
         if continues and setup.save_checkpoint is not None and member.learner.take_save_wanted():

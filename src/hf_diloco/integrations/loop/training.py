@@ -369,8 +369,8 @@ class AttachedTraining:
         if self._position.counts_recipe_steps:
             say(
                 f"this loop takes all of its {self.contract.planned_updates} steps, so more learners save time only by "
-                "dividing its gradient accumulation. If it has too few batches for that, they train more examples "
-                "instead. To finish sooner, let the script count epochs and pass --epochs."
+                "dividing its batch. If that is not possible, they train more examples instead. "
+                "To finish sooner, let the script count epochs and pass --epochs."
             )
 
     def _optimizer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

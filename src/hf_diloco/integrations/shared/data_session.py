@@ -76,8 +76,13 @@ class DataSession:
         send = learner.report_examples if isinstance(learner, Leader) else None
         self.overlap = OverlapReporter(model, send, self._group, own_epoch)
 
-    def open(self, learner: Leader | Follower, parameters: ModelParameters, resumed_at: int) -> bool:
-        """Fetch the first assignment if the run distributes data. Return False if no data is left."""
+    def open(
+        self, learner: Leader | Follower, parameters: ModelParameters, resumed_at: int, batch_share: float
+    ) -> bool:
+        """Fetch the first assignment if the run distributes data. Return False if no data is left.
+
+        The first batches have ``batch_share`` of the script's examples.
+        """
         reseed_dataset(self._generators, learner.learner_id, learner.global_step)
         if self.source is None:
             return True
@@ -87,6 +92,7 @@ class DataSession:
             return True
         kind = SpanFeed if learner.data_plan.spec.shards is None else FileFeed
         feed = self.feed = kind(self.source, learner, self._group, parameters.trainable.values())
+        feed.sizes.follow(batch_share)
         self.overlap.is_verified = self.source.is_stable and feed.spec.order not in ("random", "by_length")
         is_at_start = learner.global_step <= resumed_at
         has_data = feed.refill()

@@ -24,6 +24,7 @@ from hf_diloco.errors import ConfigError, DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.shared.clipping import GradientClipping
 from hf_diloco.integrations.shared.data_session import DataSession
 from hf_diloco.integrations.shared.distribution import DescribeSource
+from hf_diloco.integrations.shared.division.decision import BatchDivision, Verdict
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.saving.results import Result
@@ -54,7 +55,7 @@ from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.links.base import LearnerLink
 from hf_diloco.links.port.token import read_token
 from hf_diloco.processes.heartbeat import Heartbeat
-from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, StepSpec
+from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 _STEPS_WITHOUT_TOKENS = 10  # in a row
 _HOW_TO_CONTINUE = (
@@ -88,6 +89,7 @@ class Membership:
         is_training: A function that returns whether a stack frame is inside the training loop. Used on preemption.
         source: A function that returns the training data ``Source``, or None if the data is not distributed.
         own_epoch: A function that returns the script's epoch. Used to measure overlap if the data is not distributed.
+        known_loss: What the type of the trainer says about dividing the device batch.
 
     Raises:
         ConfigError: This process is already training with the same learner id.
@@ -103,6 +105,7 @@ class Membership:
         is_training: Callable[[FrameType | None], bool],
         source: DescribeSource | None = None,
         own_epoch: Callable[[], int] = lambda: 0,
+        known_loss: Verdict | None = None,
     ) -> None:
         _check_alone(plugin)
         mark_joined()
@@ -138,12 +141,21 @@ class Membership:
         self._randomness: LearnerRandomness  # after joining
         self.data = DataSession(source, plugin, self._ranks.size)
         stop_asking_for_date()
+        self.division = BatchDivision(
+            model,
+            self.data.source,
+            script.step._replace(is_scalable=is_scalable(self._optimizer)),
+            plugin.divide_batch,
+            known=known_loss,
+            accelerator=script.accelerator,
+            gather=self.data.gather,
+        )
         self.learner: Leader | Follower
         if self._ranks.rank == 0:
             counts_batches = script.steps_from_epochs and not script.step.num_by_hand
             script = replace(
                 script,
-                step=self._describe_step(script.step),
+                step=self.division.step,
                 optimizer=self._optimizer,
                 source=self.data.source,
                 why_undivided=self.data.why_undivided,
@@ -182,18 +194,6 @@ class Membership:
         self._close = weakref.finalize(self, self.learner.close)
         self._stop_heartbeat = weakref.finalize(self, self.heartbeat.stop)
 
-    def _describe_step(self, step: StepSpec) -> StepSpec:
-        """Add what the optimizer and the training data say about a step."""
-        step = step._replace(is_scalable=is_scalable(self._optimizer))
-        source = self.data.source
-        if source is None:
-            return step._replace(num_parts=1, device_batch=0)
-        step = step._replace(num_examples=source.spec.step_size)
-        # A sampler that repeats its examples makes groups, which must stay within one step.
-        if source.spec.num_copies > 1 or source.spec.generation_size > 0:
-            return step._replace(num_parts=1, device_batch=0)
-        return step._replace(device_batch=min(step.device_batch, source.batch_size // source.num_ranks))
-
     def join(self) -> None:
         """Join the run and block until it starts. Raises ``JoinError`` on failure and ``SystemExit`` if preempted."""
         try:
@@ -210,7 +210,8 @@ class Membership:
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)
             self._randomness.update()
             self._watch_rate(has_resumed=self._ranks.any(has_resumed))
-            has_data = self.data.open(self.learner, self.parameters, self._resumed_at)
+            batch_share = self.division.first_share(self.learner.schedule.batch_share)
+            has_data = self.data.open(self.learner, self.parameters, self._resumed_at, batch_share)
             has_all_tokens = self.position.unit.follows_tokens and self.position.share >= 1
             # A script that reads its data by itself cannot be kept from its first step.
             if not has_data or (self.feed is not None and has_all_tokens and not self.learner.has_next_step()):
@@ -406,6 +407,7 @@ class Membership:
         self.shutdown.has_ended = True
         self._stop_heartbeat()
         self.token_counter.detach()
+        self.division.close()
         self._hooks.close()
         self.data.close()
         self._close()  # runs Leader.close once, now or earlier

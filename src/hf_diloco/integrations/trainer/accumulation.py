@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -10,21 +10,20 @@ from accelerate.utils import recursively_apply
 from torch import Tensor
 from transformers import Trainer
 
+from hf_diloco.data.readers.batch import Batch, Part
 from hf_diloco.data.tokens import UncopiedHook
+from hf_diloco.integrations.shared.division.decision import BatchDivision
+from hf_diloco.integrations.shared.division.weights import RecentLabels, nonzero
 from hf_diloco.integrations.shared.overrides import Hooks
+from hf_diloco.integrations.trainer.known_losses import prepares_ahead
 from hf_diloco.protocol.schedule import StepSpec
-
-_NUM_RECENT_STEPS = 100
 
 
 def trainer_step(trainer: Trainer) -> StepSpec:
     """Describe the optimizer step of a Trainer."""
     args = trainer.args
-    num_examples = trainer.get_total_train_batch_size(args)
-    # Trainers such as GRPO prepare the inputs of several batches at once, and count their batches to find the next.
-    if type(trainer)._prepare_inputs is not Trainer._prepare_inputs:
-        return StepSpec(num_examples)
-    return StepSpec(num_examples, args.gradient_accumulation_steps, device_batch=args.per_device_train_batch_size)
+    num_parts = 1 if prepares_ahead(trainer) else args.gradient_accumulation_steps
+    return StepSpec(trainer.get_total_train_batch_size(args), num_parts)
 
 
 class _WatchedCount(Tensor):
@@ -50,7 +49,7 @@ class _WatchedCount(Tensor):
 
 
 class DividedLoss:
-    """Makes some of the batches of a step stand for all of them, however the script normalizes its loss.
+    """Makes some batches of a step, or a part of one, stand for all, however the script normalizes its loss.
 
     The script sees the batches and the labels of a whole step as its divisors, so each term of its loss keeps its
     weight. The result is then scaled up. The gradient is scaled by the mean share, so that a batch counts the same in
@@ -62,9 +61,11 @@ class DividedLoss:
     The counts of labels stay on their device, so nothing waits for it.
     """
 
-    def __init__(self, trainer: Trainer, hooks: Hooks) -> None:
+    def __init__(self, trainer: Trainer, division: BatchDivision, hooks: Hooks) -> None:
         self._args = trainer.args
-        self._items_per_batch: Any = 0.0
+        self.batch: Batch | None = None  # that is being trained
+        self._division = division
+        self._recent_labels = RecentLabels()
         self._num_steps = 0
         self._gradient_factor = 1.0
         self._logged_factor = 1.0
@@ -75,32 +76,31 @@ class DividedLoss:
         model: Any = trainer.model
         hooks.callback(model.register_forward_pre_hook(UncopiedHook(self._before_forward), with_kwargs=True).remove)
 
-    def begin_step(self, num_batches: int, num_items: Any, batch_share: float) -> tuple[int, Any]:
-        """Return the numbers of batches and of labels that the script should see, given those of the step."""
+    def begin_step(self, batches: Sequence[Batch], num_items: Any, mean_batches: float) -> tuple[int, Any]:
+        """Return the numbers of batches and of labels that the script should see, given those of the step.
+
+        ``mean_batches`` is the number of batches in the learner's average step, whether or not they are divided.
+        """
         self._label_weight = None
-        if batch_share == 1:
-            self._gradient_factor = self._logged_factor = 1.0
-            return num_batches, num_items
         num_whole_batches = self._args.gradient_accumulation_steps
-        self._gradient_factor = 1 / batch_share
-        self._logged_factor = num_whole_batches / num_batches
+        parts = [batch.part or Part(1.0, 1.0) for batch in batches]
+        if mean_batches == num_whole_batches and all(batch.part is None for batch in batches):
+            self._gradient_factor = self._logged_factor = 1.0
+            return len(batches), num_items
+        self._gradient_factor = num_whole_batches / mean_batches
+        self._logged_factor = num_whole_batches / len(batches)
         if num_items is None:
             return num_whole_batches, None
-        count = _nonzero(num_items) * self._logged_factor
-        self._label_weight = count / self._whole_count(num_batches, num_items)
+        self._num_steps += 1
+        count = nonzero(num_items) * self._logged_factor
+        step_share = sum(part.share for part in parts) / num_whole_batches
+        mean_share = sum(part.mean_share for part in parts) / len(parts)
+        self._label_weight = count / (self._recent_labels.whole_count(num_items, step_share) * mean_share)
         return num_whole_batches, self._watch(count)
 
     def logged(self, loss: Tensor) -> Tensor:
         """Return a batch's part of the loss to log."""
         return loss * self._logged_factor
-
-    def _whole_count(self, num_batches: int, num_items: Any) -> Any:
-        """Estimate the labels of a whole step from recent ones, so that a short answer counts less than a long one."""
-        self._num_steps = min(self._num_steps + 1, _NUM_RECENT_STEPS)
-        deviation = num_items / num_batches - self._items_per_batch
-        self._items_per_batch = self._items_per_batch + deviation / self._num_steps
-        num_other_batches = self._args.gradient_accumulation_steps - num_batches
-        return _nonzero(num_items + num_other_batches * self._items_per_batch)
 
     def _watch(self, count: Any) -> Any:
         """Find out whether the loss is divided by the count outside the model, as in TRL's ``SFTTrainer``."""
@@ -121,12 +121,11 @@ class DividedLoss:
     def _backward(self, backward: Callable[..., Any], loss: Tensor, **kwargs: Any) -> Any:
         if self._watched is not None and self._watched.is_used:
             self._uses_count = True
+        if self.batch is not None:
+            self._division.measure(loss, self.batch)
         if self._uses_count and (weight := self._label_weight) is not None:
             # With DataParallel, the count is repeated for each device.
             loss = loss * (weight.mean().to(loss.device) if isinstance(weight, Tensor) else weight)
+        elif self.batch is not None:
+            loss = self._division.weights.weighted(loss, self.batch)
         return backward(loss if self._gradient_factor == 1 else loss * self._gradient_factor, **kwargs)
-
-
-def _nonzero(count: Any) -> Any:
-    """Replace a count of 0 with 1. A part of a step may lack labels although no whole step does."""
-    return count + (count == 0)

@@ -31,6 +31,7 @@ from hf_diloco.integrations.trainer.callbacks.missed_steps import MissedSteps
 from hf_diloco.integrations.trainer.console import Console
 from hf_diloco.integrations.trainer.data import UnboundedEpochs, may_run_out_unevenly, trainer_source
 from hf_diloco.integrations.trainer.evaluation import OF_GLOBAL_MODEL, EvaluationAborted, Evaluations
+from hf_diloco.integrations.trainer.known_losses import known_loss
 from hf_diloco.integrations.trainer.saving.checkpoints import (
     is_split_at_load,
     load_all,
@@ -125,6 +126,7 @@ class TrainerAdapter:
             is_training=lambda frame: serves(callback(), frame),  # the signal handler outlives a train() that raises
             source=partial(trainer_source, trainer, dataloader) if self._distributes else None,
             own_epoch=lambda: int(state.epoch or 0),
+            known_loss=known_loss(trainer),
         )
         missed = MissedTraining(objects["model"])
         member.learner.load_own_checkpoint = partial(load_own_checkpoint, weakref.proxy(trainer), weakref.proxy(member))

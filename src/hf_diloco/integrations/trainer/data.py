@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import weakref
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -14,6 +15,7 @@ from accelerate.utils.memory import should_reduce_batch_size
 from transformers import Trainer
 
 from hf_diloco.data.partition.iterables import selects_by_content
+from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.sources.inspection import source_of
 from hf_diloco.data.sources.source import Source
 from hf_diloco.integrations.loop.budget import StepBudget
@@ -92,15 +94,18 @@ class TrainerData:
         self._ends_epochs = ends_epochs
         self._epoch = self._feed.next_epoch
         self._num_batches = 0
+        self._untrained: deque[Batch] = deque()
+        self._has_stepped = False
         self._num_own_steps = trainer.args.max_steps if trainer.args.max_steps > 0 else trainer.state.max_steps
         self._batch_counter = BatchCounter()
-        self._loss = DividedLoss(trainer, hooks) if member.learner.has_recipe else None
+        self._loss = DividedLoss(trainer, member.division, hooks) if member.learner.has_recipe else None
         self._num_taken_steps = trainer.state.global_step
         self._first_accumulation = int(trainer.args.gradient_accumulation_steps)
 
     def after_step(self) -> bool:
         """Return whether Trainer must begin a new epoch, so that it still ends each with a short step."""
         self._num_taken_steps += 1
+        self._has_stepped = True
         previous, self._epoch = self._epoch, max(self._epoch, self._feed.next_epoch)
         return self._ends_epochs and self._epoch > previous
 
@@ -110,26 +115,32 @@ class TrainerData:
             return schedule
         # After `add_callback`, Trainer's epoch loop keeps its limit, so its steps are counted like those of any loop.
         budget = StepBudget(self._num_own_steps, self._num_taken_steps)
+        budget.has_longer_steps = False
         return schedule._replace(batch_share=min(budget.share_with_reserve(schedule, position.share), 1.0))
 
     def batches(self, original: Callable[..., Any], num_batches: int, *args: Any, **kwargs: Any) -> Any:
         """Call ``get_batch_samples`` on the assigned batches. There are none if the run has no data left."""
-        inputs: list[Any] = []
-        schedule = self._schedule()
-        num_wanted = num_batches
+        member, schedule = self._member, self._schedule()
         accumulation = int(self._trainer.args.gradient_accumulation_steps)
-        if self._member.position.counts_recipe_steps:
+        if member.position.counts_recipe_steps:
             self._feed.step_growth = accumulation / self._first_accumulation
-        if schedule.batch_share < 1:
+        step = member.division.step
+        num_parts = accumulation if step.num_parts > 1 or self._first_accumulation == 1 else 1
+        is_ready = self._has_stepped or not step.may_shrink
+        member.division.follow(member.learner, self._feed, schedule.batch_share, num_parts, is_ready=is_ready)
+        num_wanted, mean_batches = num_batches, float(accumulation)
+        if schedule.batch_share < 1 and num_parts > 1:
             num_wanted = min(self._batch_counter.take(schedule, accumulation), num_batches)
-        while len(inputs) < num_wanted and not (inputs and self._feed.is_at_break):
-            if (batch := self._member.next_batch()) is None:
+            mean_batches = schedule.mean_part(accumulation)
+        batches: list[Batch] = []
+        while len(batches) < num_wanted and not (batches and self._feed.is_at_break):
+            if (batch := member.next_batch()) is None:
                 return [], None
-            inputs.append(own_part(self._trainer, batch.inputs))
-        inputs, num_items = original(iter(inputs), len(inputs), *args, **kwargs)
-        self._num_batches = len(inputs)
+            batches.append(batch._replace(inputs=own_part(self._trainer, batch.inputs)))
+        inputs, num_items = original((batch.inputs for batch in batches), len(batches), *args, **kwargs)
+        self._num_batches, self._untrained = len(inputs), deque(batches)
         if self._loss is not None:
-            self._num_batches, num_items = self._loss.begin_step(len(inputs), num_items, schedule.batch_share)
+            self._num_batches, num_items = self._loss.begin_step(batches, num_items, mean_batches)
         # Put the padding first, because only the last backward pass of a step reduces the gradients across ranks.
         return [_empty_like(inputs[0]) for _ in range(num_batches - len(inputs))] + inputs, num_items
 
@@ -138,6 +149,8 @@ class TrainerData:
         self._trainer.current_gradient_accumulation_steps = self._num_batches
         if isinstance(inputs, _NoBatch):
             return torch.zeros((), device=self._trainer.args.device)
+        if self._loss is not None:
+            self._loss.batch = self._untrained.popleft() if self._untrained else None
         try:
             loss = original(model, inputs, *args, **kwargs)
         except Exception as error:

@@ -54,6 +54,11 @@ class DataClient:
         with self._lock:
             self.cursor.record_schedule_step(schedule_step)
 
+    def record_division(self, *, divides_batch: bool) -> None:
+        """Record whether the device batch can be divided, which the next report tells the syncer."""
+        with self._lock:
+            self._progress.record_division(divides_batch=divides_batch)
+
     def allot_files(self, starved: Sequence[Need]) -> Allotment:
         """Take the new windows of all readers, and request more if they run low."""
         with self._lock:

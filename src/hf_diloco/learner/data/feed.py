@@ -14,7 +14,7 @@ from torch import Tensor
 
 from hf_diloco.core.spans import Span, SpanQueue, Spans, SpanSet, positions_of, size_of
 from hf_diloco.data.readers.bad_examples import BadExamples
-from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.readers.batch import Batch, BatchSizes
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.orders import epoch_order
 from hf_diloco.data.readers.read_errors import Cause, cause_of
@@ -69,6 +69,7 @@ class DataFeed(ABC):
         self.num_readers = 1  # learners that share the dataset
         # The script has multiplied its accumulation by this since it joined, and with it the batch of its recipe.
         self.step_growth = 1.0
+        self.sizes: BatchSizes  # of the subclass's reader
         self._learner = learner
         self._group = group
         self._parameters = parameters
@@ -226,9 +227,7 @@ class SpanFeed(DataFeed):
         is_stream = self.spec.order == "stream"
         self._reader = StreamReader(source, self._plan, group) if is_stream else TableReader(source, self._plan)
         self._batches: Generator[Batch, None, None] | None = None
-        self._reserve = (1 + self._reader.num_prefetched) * source.batch_size  # positions needed for prefetching
-        if source.spec.can_regroup:  # the first batch of a generation needs all of its prompts
-            self._reserve += source.spec.generation_size
+        self.sizes = self._reader.sizes
         self._unloaded = SpanQueue()  # allotted positions that the reader has not returned
         self._is_short = False  # the last allotment was smaller than requested
         self._is_watched = False  # some queued data may have caused a failure
@@ -260,7 +259,7 @@ class SpanFeed(DataFeed):
         return True
 
     def next_batch(self) -> Batch | None:
-        if self._num_queued < self.source.batch_size + self._reserve and not self._is_short:
+        if self._num_queued < self.sizes.largest + self._reserve and not self._is_short:
             self._allot()  # the loop takes more batches per step than it declared
         while self._ahead is None:
             if not self._num_queued and not self.refill():
@@ -283,10 +282,18 @@ class SpanFeed(DataFeed):
         """The number of allotted positions that the loop has not received."""
         return len(self._unloaded) + (size_of(self._ahead.spans) if self._ahead else 0)
 
+    @property
+    def _reserve(self) -> int:
+        """The number of positions that are needed for prefetching."""
+        spec = self.source.spec
+        # The first batch of a generation needs all of its prompts.
+        return (1 + self._reader.num_prefetched) * self.sizes.largest + spec.generation_size * spec.can_regroup
+
     def _allot(self) -> None:
         num_batches = max(self.source.spec.step_size // self.source.batch_size, 1)
         max_step_size = self.source.spec.step_size * self._learner.schedule.largest_part(num_batches) // num_batches
-        count = round(max_step_size * self.step_growth) + self._reserve - self._num_queued
+        max_step_size = max_step_size * self.sizes.largest // self.source.batch_size
+        count = max(round(max_step_size * self.step_growth) + self._reserve - self._num_queued, 0)
         allotment = self._share(lambda data: data.allot(count, self._num_queued, self._find_bad))
         self._reader.queue.extend(allotment.spans)
         self._unloaded.extend(allotment.spans)
@@ -331,7 +338,7 @@ class SpanFeed(DataFeed):
         self._ahead = None
         self._unloaded.take(size_of(fault.spans))
         self._reader.close()
-        self._reader = TableReader(self.source, self._plan)
+        self._reader = TableReader(self.source, self._plan, self.sizes)
         self._reader.queue.extend(self._unloaded)
         return True
 

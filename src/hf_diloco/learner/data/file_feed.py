@@ -48,6 +48,7 @@ class FileFeed(DataFeed):
             dist.broadcast_object_list(shared, src=0, group=group)
             source.split.digests.update(shared[0])
         self._reader = FileReader(source, self._plan)
+        self.sizes = self._reader.sizes
         self._is_due = False  # a step has ended since the readers were last given their new windows
         self._epoch = 0  # of the last batch that the loop received
         self._leases: dict[int, Lease] = {}  # by base position, those of all ranks, to name their examples
@@ -112,7 +113,8 @@ class FileFeed(DataFeed):
             has_dealt = self._deal([state.needs for state in states])
             if own is not None and all(state.spans is not None for state in states):
                 spans = SpanSet.of(span for state in states for span in state.spans or ())
-                return Batch(own.inputs, max(self._epoch, min(state.epoch for state in states)), tuple(spans), 0)
+                epoch = max(self._epoch, min(state.epoch for state in states))
+                return Batch(own.inputs, epoch, tuple(spans), 0, own.part)
             is_starved = any(state.spans is None and not state.faults for state in states)
             if is_starved and not has_dealt and not self._learner.wait_for_data():
                 return None

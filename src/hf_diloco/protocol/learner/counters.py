@@ -14,7 +14,7 @@ from hf_diloco.protocol.learner.local_fragment import AppliedVersion, InModel, L
 from hf_diloco.protocol.learner.step_examples import StepRead, count_examples
 from hf_diloco.protocol.pace import StepTimer
 from hf_diloco.protocol.saved_work import Work
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import Schedule, StepSpec
 
 
 class StepRate(NamedTuple):
@@ -66,11 +66,11 @@ class Counters:
         """Record the data of the step that is about to end."""
         self._read = read
 
-    def end_step(self, schedule: Schedule, *, is_divisible: bool) -> None:
+    def end_step(self, schedule: Schedule, step: StepSpec) -> None:
         """Keep the examples and the rate of a step that has followed ``schedule`` until :meth:`count` includes it."""
         self._uncounted_deficits.append(1 - self.rate.damping_factor)
         self._has_divided |= schedule.batch_share != 1
-        num_examples = count_examples(self._read, schedule, is_divisible=is_divisible, has_divided=self._has_divided)
+        num_examples = count_examples(self._read, schedule, step, has_divided=self._has_divided)
         num_examples = num_examples / schedule.examples_per_count + self._rounded_off_examples
         self._uncounted_examples.append(round(num_examples))
         self._rounded_off_examples = num_examples - round(num_examples)

@@ -473,7 +473,7 @@ class LearnerState:
         self.counters.loss = loss
         self.counters.rate = rate or StepRate()
         self.has_trained = True
-        self.counters.end_step(self.schedule, is_divisible=self.step_spec.num_divisible_parts > 1)
+        self.counters.end_step(self.schedule, self.step_spec)
         self.counters.timer.step(now)
         self.phases.stepped_at = now
 
@@ -573,6 +573,10 @@ class LearnerState:
             num_by_hand=num_by_hand, counts_by_itself=counts_by_itself, count_varies=count_varies
         )
         self._hello = replace(self._hello, step=step)
+
+    def record_division(self, *, divides_batch: bool) -> None:
+        """Record whether the learner has found that it can divide its device batch."""
+        self._hello = replace(self._hello, step=self._hello.step._replace(divides_batch=divides_batch))
 
     def _plan_reset(self) -> Operation:
         """Plan to restore the global parameters of all fragments together, and block other operations until then."""

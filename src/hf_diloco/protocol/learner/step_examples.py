@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from hf_diloco.core.spans import Spans, size_of
 from hf_diloco.protocol.data_records import DataSpec
-from hf_diloco.protocol.schedule import Schedule
+from hf_diloco.protocol.schedule import Schedule, StepSpec
 
 
 class StepRead(NamedTuple):
@@ -39,11 +39,11 @@ class StepRead(NamedTuple):
         return cls(size_of(spans))
 
 
-def count_examples(read: StepRead, schedule: Schedule, *, is_divisible: bool, has_divided: bool = False) -> float:
+def count_examples(read: StepRead, schedule: Schedule, step: StepSpec, *, has_divided: bool = False) -> float:
     """Return the examples that a step counts for.
 
-    ``is_divisible`` says whether the run can choose the step's batches, and ``has_divided`` whether it has done so for
-    an earlier one. A loop may then take short steps even with the whole share, to fit its own count of steps.
+    ``has_divided`` says whether the run has divided an earlier step. A loop may then take short steps even with the
+    whole share, to fit its own count of steps.
 
     A script that raises its accumulation still takes ``max_steps`` steps, so each of its examples then counts less.
     """
@@ -52,16 +52,16 @@ def count_examples(read: StepRead, schedule: Schedule, *, is_divisible: bool, ha
             recipe_batch=round(schedule.recipe_batch * read.growth),
             step_examples=round(schedule.step_examples * read.growth),
         )
-        count = count_examples(read._replace(growth=1.0), grown, is_divisible=is_divisible, has_divided=has_divided)
+        count = count_examples(read._replace(growth=1.0), grown, step, has_divided=has_divided)
         return count / read.growth
     recipe_batch, whole_step = int(schedule.recipe_batch), int(schedule.step_examples)
     if not recipe_batch:
         return read.num_examples
     if not read.num_examples:
-        return schedule.part_of(whole_step) if is_divisible else whole_step
+        return schedule.part_of(whole_step) if step.is_divisible else whole_step
     # A loop that accumulates by its own count reads more than the syncer knows, until it has reported that.
-    num_examples = read.num_examples if is_divisible else min(read.num_examples, whole_step)
-    is_undivided = (schedule.batch_share == 1 and not has_divided) or not is_divisible
+    num_examples = read.num_examples if step.num_divisible_parts > 1 else min(read.num_examples, whole_step)
+    is_undivided = (schedule.batch_share == 1 and not has_divided) or not step.is_divisible
     if is_undivided and num_examples <= whole_step == recipe_batch:
         # This is a step of the recipe itself, however the script treats the end of an epoch or a stream.
         return recipe_batch

@@ -73,9 +73,11 @@ class BatchChoice:
         """Record that a learner has completed this step, so that its batch fits in its memory."""
         if step.count_varies and self._batch.is_settled and not self._batch.count_varies:
             self._set(self._batch._replace(count_varies=True))
-        if learner_id in self._have_stepped or not step.num_by_hand:
+        if not step.num_by_hand:
             return
         self._connected[learner_id] = step
+        if learner_id in self._have_stepped:
+            return
         self._have_stepped.add(learner_id)
         self._follow_first_learner()
         own = self._proposal(learner_id)
@@ -108,9 +110,9 @@ class BatchChoice:
         if self._batch.learner_id is not None and not is_batch_too_large(growth * self._batch.size / largest):
             return None
         self._has_warned_of_growth = True
-        learner_id = max(sorted(self._have_stepped), key=lambda who: _part_size(self._connected[who]))
+        learner_id = max(sorted(self._have_stepped), key=lambda who: _smallest_step(self._connected[who]))
         num_learners = max(len(self._connected), self._run_spec.config.expected_learners)
-        remedy = _division_remedy(self._connected[learner_id], self._batch.size / num_learners)
+        remedy = _division_remedy(self._connected[learner_id])
         problem = f"With {num_learners} learners, the combined batch has grown to {growth:.1f} times the recipe's"
         return learner_id, f"{problem}, {LARGE_BATCH_RISK}. {remedy}"
 
@@ -177,29 +179,24 @@ def _remedy(size: int, declared_size: int) -> str:
     return f"If the recipe was tuned for {size:,}, start or resume the run with --recipe-batch-size {declared_size}."
 
 
-def _part_size(step: StepSpec) -> int:
-    """Return the examples of one forward pass over all of a learner's ranks, or 0 if that is unknown."""
-    return step.num_examples // step.num_parts
+def _smallest_step(step: StepSpec) -> float:
+    """Return the fewest examples that a learner can train in a step, or 0 if that is unknown."""
+    return step.num_examples * step.num_by_hand / (step.num_divisible_parts * step.num_slices)
 
 
-def _division_remedy(step: StepSpec, share_size: float) -> str:
-    """Give the settings or the edit with which a learner can train ``share_size`` examples in a step."""
+def _division_remedy(step: StepSpec) -> str:
+    """Give the setting or the edit with which a learner can take shorter steps."""
     accumulation = step.num_parts * step.num_by_hand
-    # A loop may have enough batches already, and only lack the means to leave some out.
-    min_factor = 1 if step.counts_by_itself and accumulation > 1 else 2
-    factors = [factor for factor in range(min_factor, step.device_batch + 1) if step.device_batch % factor == 0]
-    if not factors:
-        return "The script's steps cannot be divided further. Use fewer learners, or tune a recipe with a larger batch."
-    factor = next((factor for factor in factors if _part_size(step) / factor <= share_size), factors[-1])
-    settings = (
-        f"per_device_train_batch_size={step.device_batch // factor} and "
-        f"gradient_accumulation_steps={accumulation * factor}"
-    )
-    if step.counts_by_itself:
+    if step.counts_by_itself and accumulation > 1:
         return (
-            "No setting lets the learners share a step, because the loop decides by itself when to take it. Use fewer "
-            "learners, or edit the script: pass gradient_accumulation_steps to Accelerator, train each batch inside "
-            "`with accelerator.accumulate(model):`, and remove the loop's own division of the loss and its condition "
-            f"for optimizer.step(). Then restart the learners with {settings}."
+            "The learners cannot leave out batches, because the loop decides by itself when to step. Use fewer "
+            f"learners, or edit the script: pass gradient_accumulation_steps={accumulation} to Accelerator, train each "
+            "batch inside `with accelerator.accumulate(model):`, and remove the loop's own division of the loss and "
+            "its condition for optimizer.step()."
         )
-    return f"Restart the learners with {settings}, so that they can share a step."
+    if step.device_batch > step.num_slices:
+        return (
+            f"This learner keeps its device batch of {step.device_batch} examples, and its log says why. If its loss "
+            "treats each example by itself, restart the learners with HF_DILOCO_DIVIDE_BATCH=on. Otherwise, use fewer."
+        )
+    return "The script's steps cannot be divided further. Use fewer learners, or tune a recipe with a larger batch."

@@ -359,9 +359,9 @@ class VirtualLearner:
             self._wait(self._wait_for_data)
 
     def _take_batches(self, schedule: Schedule) -> float:
-        """Choose the share of the script's batches that the next step has, and return it."""
-        num_parts = self.hello.step.num_parts
-        self._batch_share = self._batch_counter.take(schedule, num_parts) / num_parts
+        """Choose the share of the script's examples that the next step has, and return it."""
+        num_units = self.hello.step.num_units(schedule.batch_share)
+        self._batch_share = self._batch_counter.take(schedule, num_units) / num_units
         return self._batch_share
 
     def _tell_model(self, name: str, value: object) -> None:

@@ -7,7 +7,7 @@ continues there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -25,28 +25,29 @@ from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease
 
 _MAX_INITIAL_FAILURES = 16  # files that may fail before the first example, until the script is blamed instead
 
-Reads = tuple[tuple[Lease, int, int], ...]  # leases, each with the start and stop of a range of offsets
+Place = tuple[Lease, int]  # of an example, with its offset
 
 
 @dataclass
 class Delivery:
-    """The changes to a mixer's leases since its last batch."""
+    """The changes to a mixer's leases since its last batch, and whether it should collate the next one."""
 
     leases: list[Lease] = field(default_factory=list)
     revoked: list[Span] = field(default_factory=list)
+    collates: bool = True
 
 
 @dataclass
 class Mixed:
-    """The answer of a mixer to one request. It has no ``reads`` if the mixer needs another lease to fill a batch."""
+    """The answer of a mixer to one request. It has no ``places`` if it needs another lease to fill a batch."""
 
     findings: Findings
     num_wanted: list[int]  # for each component, the total number of leases that the mixer wants to have received
     ends: tuple[FileEnd, ...]
-    reads: Reads = ()
+    places: tuple[Place, ...] = ()
     epoch: int = 0
     inputs: Any = None
-    uncollated: list[Any] | None = None  # if collation raised; the main process repeats it to raise the same error
+    uncollated: list[Any] | None = None  # also if collation raised; the main process repeats it for the same error
 
     def pin_memory(self) -> Mixed:
         """Pin only the inputs. The DataLoader calls this."""
@@ -118,8 +119,11 @@ class FileMixer(Dataset[Mixed]):
             return Mixed(findings, num_wanted, ends)
         batch, self._batch = self._batch, []
         self._num_batches += 1
-        mixed = Mixed(findings, num_wanted, ends, _reads(batch), self._epoch)
+        places = tuple((lease, example.offset) for lease, example in batch)
+        mixed = Mixed(findings, num_wanted, ends, places, self._epoch)
         examples = [example.value for _, example in batch]
+        if not delivery.collates:
+            return replace(mixed, uncollated=examples)
         try:
             return replace(mixed, inputs=self._collate(examples))
         except Exception:
@@ -171,14 +175,3 @@ class FileMixer(Dataset[Mixed]):
                 "No shard of the training stream yields an example. Check its files and any filter() or map()."
                 + (f" The first error was {errors[0]}" if errors else "")
             )
-
-
-def _reads(batch: Sequence[tuple[Lease, Example]]) -> Reads:
-    spans: dict[Lease, list[list[int]]] = {}
-    for lease, example in batch:
-        own = spans.setdefault(lease, [])
-        if own and own[-1][1] == example.offset:
-            own[-1][1] += 1
-        else:
-            own.append([example.offset, example.offset + 1])
-    return tuple((lease, start, stop) for lease, own in spans.items() for start, stop in own)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import cycle
 from typing import Any, NamedTuple
@@ -11,13 +11,16 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader
 
 from hf_diloco.core.spans import Spans, SpanSet
-from hf_diloco.data.readers.files.mixer import Delivery, FileMixer, Mixed, Reads
+from hf_diloco.data.readers.batch import BatchSizes, Cut, Part
+from hf_diloco.data.readers.files.mixer import Delivery, FileMixer, Mixed, Place
 from hf_diloco.data.readers.files.open_file import ReadError
 from hf_diloco.data.readers.files.whole_files import NUM_FIRST_LEASES
 from hf_diloco.data.sources.source import Source
 from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease, Need, RowCount
 
 logger = logging.getLogger(__name__)
+
+Reads = tuple[tuple[Lease, int, int], ...]  # leases, each with the start and stop of a range of offsets
 
 
 class FileBatch(NamedTuple):
@@ -26,6 +29,7 @@ class FileBatch(NamedTuple):
     inputs: Any
     epoch: int  # never decreases
     reads: Reads
+    part: Part | None = None
 
 
 @dataclass
@@ -44,6 +48,9 @@ class FileReader:
     The batches depend only on the sequence of calls, never on timing, so that a run can be replayed. The caller clears
     the lists after each :meth:`next_batch`.
 
+    The workers always mix whole batches. Divided ones are cut from those and collated here, because the ranks need
+    equal sizes although their workers skip different turns.
+
     Attributes:
         split: The stream, with the keys that the run uses for its files.
         ends: Where files have ended or failed. Unlike the next two, they are known before the first example is read.
@@ -59,6 +66,7 @@ class FileReader:
         assert plan.spec.shards is not None
         self.split = source.split.as_version(plan.spec.shards.version)
         self.split.is_legacy = not plan.has_windows
+        self.sizes = BatchSizes(source.batch_size, source.num_ranks)
         self.ends: list[FileEnd] = []
         self.ended: list[tuple[Lease, int]] = []
         self.failed: list[ReadError] = []
@@ -67,6 +75,11 @@ class FileReader:
         self.loading: Spans = ()
         loader, num_components = source.loader, len(source.split.components)
         self._collate = source.collate
+        self._num_ranks = source.num_ranks
+        self._num_prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+        self._num_collated_ahead = 0  # The workers may have been asked to collate this many of the next batches.
+        self._cut: Cut | None = None  # of the batch that is being loaded
+        self._uncut: list[tuple[Place, Any]] = []
         num_first = [1 if plan.has_windows else NUM_FIRST_LEASES] * num_components
         self._workers = [_Worker(list(num_first), num_first) for _ in range(loader.num_workers or 1)]
         # Ranks that hold parts of one model have the same data rank, and so read the same leases.
@@ -83,7 +96,7 @@ class FileReader:
         self._loader: DataLoader[Any] | None = DataLoader(
             mixer,
             batch_size=None,
-            sampler=_requests(self._workers),
+            sampler=_requests(self._workers, self.sizes, self._uncut),
             collate_fn=_unchanged,
             num_workers=loader.num_workers,
             pin_memory=loader.pin_memory,
@@ -118,23 +131,45 @@ class FileReader:
 
     def next_batch(self) -> FileBatch | None:
         """Return the next batch, or None if more leases are needed first."""
+        cut = self._cut = self._cut or self._next_cut()
+        size = cut.size // self._num_ranks
+        while len(self._uncut) < size:
+            if (mixed := self._next_mixed()) is None:
+                return None
+            if mixed.uncollated is None:
+                self._cut = None
+                return FileBatch(mixed.inputs, self._epoch, _reads(mixed.places))
+            self._uncut += zip(mixed.places, mixed.uncollated, strict=True)
+        places, examples = zip(*self._uncut[:size], strict=True)
+        del self._uncut[:size]
+        reads = _reads(places)
+        self.loading = tuple((lease.base + start, lease.base + stop) for lease, start, stop in reads)
+        inputs = self._collate(list(examples))
+        self.loading, self._cut = (), None
+        return FileBatch(inputs, self._epoch, reads, cut.part(cut.size))
+
+    def _next_cut(self) -> Cut:
+        if not self.sizes.is_divided:
+            self._num_collated_ahead = self._num_prefetched
+        elif self._num_collated_ahead:
+            self._num_collated_ahead -= 1
+            return self.sizes.whole()
+        return self.sizes.take()
+
+    def _next_mixed(self) -> Mixed | None:
         if self._answers is None:
             assert self._loader is not None
             self._answers = iter(self._loader)
         while True:
             mixed, worker = next(self._answers), next(self._turns)
             self._note(mixed, worker)
-            if mixed.reads:
+            if mixed.places:
                 break
             if any(count > 0 for count in worker.num_missing):
                 return None
-        if mixed.uncollated is not None:
-            self.loading = tuple((lease.base + start, lease.base + stop) for lease, start, stop in mixed.reads)
-            mixed.inputs = self._collate(mixed.uncollated)
-            self.loading = ()
         worker.epoch = mixed.epoch
         self._epoch = max(self._epoch, min(one.epoch for one in self._workers if one.epoch is not None))
-        return FileBatch(mixed.inputs, self._epoch, mixed.reads)
+        return mixed
 
     def close(self) -> None:
         """Stop the DataLoader workers."""
@@ -158,11 +193,23 @@ class FileReader:
                 logger.info("Skipped bad rows of %s (%d): %s", rows.file, rows.num_bad, rows.error)
 
 
-def _requests(workers: list[_Worker]) -> Iterator[Delivery]:
+def _requests(workers: list[_Worker], sizes: BatchSizes, uncut: list[tuple[Place, Any]]) -> Iterator[Delivery]:
     """Yield the new leases of each worker in turn, which is also the order in which a DataLoader serves its workers."""
     for worker in cycle(workers):
         delivery, worker.unsent = worker.unsent, Delivery()
+        delivery.collates = not (sizes.is_divided or uncut)
         yield delivery
+
+
+def _reads(places: Iterable[Place]) -> Reads:
+    spans: dict[Lease, list[list[int]]] = {}
+    for lease, offset in places:
+        own = spans.setdefault(lease, [])
+        if own and own[-1][1] == offset:
+            own[-1][1] += 1
+        else:
+            own.append([offset, offset + 1])
+    return tuple((lease, start, stop) for lease, own in spans.items() for start, stop in own)
 
 
 def _unchanged(mixed: Any) -> Any:

@@ -49,6 +49,7 @@ class Recipe:
         self._recipe_learners = config.recipe_learners
         self._batch = batch
         self._declared: dict[int, StepSpec] = {}
+        self._with_whole_batches: set[int] = set()  # This outlasts a connection.
         self.growth = self._target_growth = 1.0
         self._learners: dict[int, _Learner] = {}
         self._planned_speeds: dict[int, float] = {}
@@ -73,14 +74,23 @@ class Recipe:
     def join(self, learner_id: int, spec: StepSpec, held: Schedule | None) -> None:
         """Register a connection. ``held`` is the schedule of a process that was connected before."""
         self._declared[learner_id] = spec
+        self._record_division(learner_id, spec)
         spec = self._sized(spec)
-        share = held.batch_share if held and spec.num_parts > 1 else 1.0
+        share = held.batch_share if held and spec.is_divisible else 1.0
         learner = self._learners[learner_id] = _Learner(spec, share, share)
         self._fleet_size = max(self._fleet_size, len(self._learners))
         self._planned_speeds = {}
         growth = held.batch_growth if held else self._plan_first_step(learner_id, learner)
         if self._reviewed_step is None:
             self.growth = self._target_growth = growth
+
+    def _record_division(self, learner_id: int, spec: StepSpec) -> None:
+        """Correct G at once if a learner that has kept its device batch is restarted to divide it."""
+        if spec.divides_batch is False:
+            self._with_whole_batches.add(learner_id)
+        elif spec.divides_batch and learner_id in self._with_whole_batches:
+            self._with_whole_batches.remove(learner_id)
+            self._is_corrected = True
 
     def _plan_first_step(self, learner_id: int, learner: _Learner) -> float:
         """Give a new process the share that it has if it is as fast as the others, and return the initial G."""
@@ -109,15 +119,17 @@ class Recipe:
     def acknowledge(self, learner_id: int, schedule: Schedule) -> None:
         """Record the share that a learner now trains."""
         learner = self._learners[learner_id]
-        learner.held_share = schedule.batch_share if learner.spec.num_parts > 1 else 1.0
-        num_batches = schedule.mean_part(learner.spec.num_parts)
-        self._members[learner_id].step_spread = math.ceil(num_batches) / math.floor(num_batches)
+        learner.held_share = schedule.batch_share if learner.spec.is_divisible else 1.0
+        num_units = schedule.mean_part(learner.spec.num_units(schedule.batch_share))
+        self._members[learner_id].step_spread = math.ceil(num_units) / math.floor(num_units)
 
     def observe(self, learner_id: int, spec: StepSpec) -> None:
         """Record the step that a learner has found its loop to take."""
         self._declared[learner_id] = spec
+        self._record_division(learner_id, spec)
         learner, spec = self._learners[learner_id], self._sized(spec)
-        if spec.num_parts != learner.spec.num_parts:
+        if spec.num_parts != learner.spec.num_parts or spec.num_slices != learner.spec.num_slices:
+            self._is_corrected |= spec.num_slices != learner.spec.num_slices
             self._learners[learner_id] = _Learner(spec, 1.0, 1.0)
             self._planned_speeds = {}
         if spec.num_examples != learner.spec.num_examples:
@@ -213,7 +225,7 @@ class Recipe:
 
 
 def _contributor(spec: StepSpec, speed: float) -> Contributor:
-    return Contributor(speed, spec.num_examples / spec.num_parts, spec.num_parts)
+    return Contributor(speed, spec.num_examples / spec.num_parts, spec.num_parts, spec.num_slices)
 
 
 def _is_in_first_step(member: Member) -> bool:

@@ -1,0 +1,218 @@
+"""Decides whether a learner divides its device batch, and says so."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from accelerate.utils import DistributedType
+from torch import Tensor, nn
+from torch.utils.data import BatchSampler
+
+from hf_diloco.core.spans import size_of
+from hf_diloco.data.readers.batch import Batch
+from hf_diloco.data.sources.source import Source
+from hf_diloco.integrations.shared.division.models import has_batch_norm, has_known_loss, is_trained_per_example
+from hf_diloco.integrations.shared.division.probe import Finding, LossProbe
+from hf_diloco.integrations.shared.division.weights import PartWeights
+from hf_diloco.learner.data.feed import DataFeed
+from hf_diloco.learner.follower import Follower
+from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.uncompiled import uncompiled
+from hf_diloco.protocol.schedule import StepSpec
+
+logger = logging.getLogger(__name__)
+
+_NUM_MEASURED_LOSSES = 2  # A loop may call `backward` once for each of its losses.
+_MAX_PROBED_STEPS = 3
+_SHARDING_TYPES = (DistributedType.FSDP, DistributedType.DEEPSPEED)
+_OVERRIDE = "To divide it anyway, set HF_DILOCO_DIVIDE_BATCH=on."
+_REASONS = {
+    Finding.COMPARES: "its loss compares the examples of a batch",
+    Finding.SUMS: "its loss is a sum instead of a mean",
+    Finding.UNKNOWN: "it cannot measure whether its loss compares the examples of a batch",
+}
+
+
+class Verdict(NamedTuple):
+    """Whether a learner divides its device batch, and otherwise why not."""
+
+    divides: bool
+    reason: str = ""
+    is_final: bool = False  # The setting cannot override it.
+
+
+DIVIDES = Verdict(divides=True)
+
+
+class BatchDivision:
+    """Sets the size of a learner's batches, and weights their losses. All ranks must make the same calls.
+
+    A loss that is not known by its type is measured when the run first asks for less than a batch. The batches stay
+    whole until then.
+
+    Args:
+        model: The trained model.
+        source: The training data, if it is distributed.
+        step: The script's step.
+        setting: The learner's ``divide_batch``.
+        known: What the type of the trainer says about its loss.
+        accelerator: The script's accelerator, if it has one.
+        gather: Returns a small value of each rank.
+
+    Attributes:
+        step: The script's step, with what the training data and the loss say about its division.
+        weights: Weights the loss of a divided batch.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        source: Source | None,
+        step: StepSpec,
+        setting: str,
+        *,
+        known: Verdict | None,
+        accelerator: Any,
+        gather: Callable[[Any], list[Any]],
+    ) -> None:
+        self._model = model
+        self._source = source
+        self._is_sharded = getattr(accelerator, "distributed_type", None) in _SHARDING_TYPES
+        self._gather = gather
+        self._verdict = _verdict_by_type(model, source, setting, known)
+        step = _with_data(step, source)
+        if self._verdict is not None and not self._verdict.divides:
+            self.step = step._replace(divides_batch=False)
+        else:
+            # Such a script must first show which batch fits, or how many batches it accumulates.
+            is_certain = self._verdict is not None and not step.may_shrink and step.num_by_hand > 0
+            self.step = step._replace(divides_batch=is_certain or None)
+        self.weights = PartWeights(has_known_loss=has_known_loss(model))
+        self._probe: LossProbe | None = None
+        self._findings: list[Finding] = []
+        self._num_probed_steps = 0
+        self._said: set[str] = set()
+
+    def first_share(self, step_share: float) -> float:
+        """Return the share of the device batch with which to start loading."""
+        return step_share * self.step.num_parts if self.step.divides_batch else 1.0
+
+    def follow(
+        self, learner: Leader | Follower, feed: DataFeed, step_share: float, num_batches: int, *, is_ready: bool
+    ) -> None:
+        """Choose the size of the batches that are loaded from now on. Call this once per step.
+
+        Args:
+            learner: This rank's learner.
+            feed: Its data.
+            step_share: The share of the script's step that the learner should train.
+            num_batches: The batches of that step, or 1 if none can be left out.
+            is_ready: Whether the script has shown the size of its steps.
+        """
+        share = round(step_share * num_batches, 9)
+        if self._probe is not None:
+            self._collect_findings()
+        elif self._verdict is None and share < 1:
+            self._probe = LossProbe(self._model, may_differentiate=not self._is_sharded)
+        if self.step.divides_batch is None and self._verdict is not None and (is_ready or not self._verdict.divides):
+            self.step = self.step._replace(divides_batch=self._verdict.divides)
+            if isinstance(learner, Leader):
+                learner.data.record_division(divides_batch=self._verdict.divides)
+        feed.sizes.follow(share if self.step.divides_batch else 1.0)
+        if isinstance(learner, Leader) and learner.has_peers:
+            self._say(learner, num_batches)
+
+    @uncompiled
+    def measure(self, loss: Any, batch: Batch) -> None:
+        """Measure the loss of a batch before its backward pass, if that is due."""
+        if self._probe is None or len(self._findings) == _NUM_MEASURED_LOSSES or not isinstance(loss, Tensor):
+            return
+        assert self._source is not None
+        if size_of(batch.spans) == self._source.batch_size:
+            self._findings.append(self._probe.measure(loss, self.step.device_batch))
+        if len(self._findings) == _NUM_MEASURED_LOSSES:
+            self._probe.close()
+
+    def close(self) -> None:
+        """Remove the hooks from the model. Idempotent."""
+        if self._probe is not None:
+            self._probe.close()
+            self._probe = None
+
+    def _collect_findings(self) -> None:
+        self._num_probed_steps += 1
+        findings = {finding for own in self._gather(self._findings) for finding in own}
+        if findings or self._num_probed_steps == _MAX_PROBED_STEPS:
+            self._verdict = self._verdict_of(findings or {Finding.UNKNOWN})
+            self.close()
+
+    def _verdict_of(self, findings: set[Finding]) -> Verdict:
+        assert self._source is not None
+        if is_trained_per_example(self._model):
+            findings = findings - {Finding.UNKNOWN}
+        for finding, reason in _REASONS.items():
+            if finding in findings:
+                return Verdict(divides=False, reason=reason)
+        if self._source.drop_last and Finding.AVERAGES in findings:
+            return Verdict(divides=False, reason="a script with drop_last may rely on the size of its batches")
+        return DIVIDES
+
+    def _say(self, learner: Leader, num_batches: int) -> None:
+        """Say what the learner divides, when the run first asks for that."""
+        schedule, verdict = learner.schedule, self._verdict
+        needs_batch = round(schedule.batch_share * num_batches, 9) < 1 or schedule.batch_growth > 1
+        accumulation = f"divides the script's gradient accumulation of {num_batches} batches"
+        if not needs_batch and schedule.batch_share < 1:
+            text = f"{accumulation}."
+        elif not needs_batch or verdict is None:
+            return
+        elif verdict.divides:
+            batch = f"device batch of {self.step.device_batch} examples"
+            text = f"{accumulation}, and its {batch}." if num_batches > 1 else f"divides the script's {batch}."
+        else:
+            text = f"{accumulation}, but keeps its" if num_batches > 1 else "keeps the script's"
+            text += f" device batch, because {verdict.reason}." + ("" if verdict.is_final else f" {_OVERRIDE}")
+        if text not in self._said:
+            self._said.add(text)
+            logger.info("[learner %d · step %d] This learner %s", learner.learner_id, learner.global_step, text)
+
+
+def _with_data(step: StepSpec, source: Source | None) -> StepSpec:
+    if source is None:
+        return step._replace(num_parts=1, device_batch=0)
+    step = step._replace(num_examples=source.spec.step_size)
+    if _has_groups(source):
+        return step._replace(num_parts=1, device_batch=0)
+    return step._replace(device_batch=source.batch_size // source.num_ranks)
+
+
+def _verdict_by_type(model: nn.Module, source: Source | None, setting: str, known: Verdict | None) -> Verdict | None:
+    """Return what is known before any training, or None if the loss has to be measured."""
+    if source is None:
+        return Verdict(divides=False, reason="its data is not distributed", is_final=True)
+    if _has_groups(source):
+        return Verdict(divides=False, reason="the copies of an example must stay in one step", is_final=True)
+    if source.batch_size == source.num_ranks:
+        return Verdict(divides=False, reason="that is the smallest unit of its dataloader", is_final=True)
+    if known is not None and known.is_final:
+        return known
+    if setting == "off":
+        return Verdict(divides=False, reason="divide_batch is off", is_final=True)
+    if setting == "on":
+        return DIVIDES
+    if has_batch_norm(model):
+        return Verdict(divides=False, reason="its model has batch norm")
+    if source.order is not None and not _draws_single_examples(source.order.sampler):
+        return Verdict(divides=False, reason="its sampler may choose the examples of a batch together")
+    return known
+
+
+def _has_groups(source: Source) -> bool:
+    return source.spec.num_copies > 1 or source.spec.generation_size > 0
+
+
+def _draws_single_examples(batches: Any) -> bool:
+    is_standard = type(batches).__iter__ is BatchSampler.__iter__
+    return is_standard and type(batches.sampler).__module__.startswith(("torch.", "accelerate."))
