@@ -30,14 +30,20 @@ def run(script, directory):
             + GROUP.format(", rank=0, world_size=1"),
             None,
         ),
+        ("import os\nassert os.environ['WORLD_SIZE'] == '1'", "0"),
         ("from accelerate import PartialState\nassert PartialState(cpu=True).distributed_type == 'NO'", None),
     ],
-    ids=["group", "group with a size", "own group", "accelerate"],
+    ids=["group", "group with a size", "own group", "variable", "accelerate"],
 )
 def test_variables_are_set_only_on_demand(script, local_rank, tmp_path):
     code, log = run(script, tmp_path)
     assert code == 0, log
     assert f"local rank: {local_rank}" in log
+
+
+def test_script_that_misses_another_key_is_started_again_only_once(tmp_path):
+    code, log = run("print('started', flush=True)\n{}['RANK']", tmp_path)
+    assert (code, log.count("started\n"), "KeyError: 'RANK'" in log) == (1, 2, True)
 
 
 @pytest.mark.long

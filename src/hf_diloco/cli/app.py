@@ -10,6 +10,7 @@ import typer
 import hf_diloco
 from hf_diloco.cli.help import COMMON_OPTIONS, GroupedCommands, SectionedCommand
 from hf_diloco.errors import ConfigError
+from hf_diloco.limits import check_limits
 from hf_diloco.systems import check_command
 
 
@@ -33,6 +34,7 @@ class _Command(SectionedCommand):
     def invoke(self, ctx: Any) -> Any:
         check_command(self.name or "")
         try:
+            check_limits(ctx.params)
             return super().invoke(ctx)
         except ConfigError as error:
             flags = {param.name or "": param.opts[0] for param in self.params if param.opts[0].startswith("--")}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 
@@ -30,6 +31,11 @@ def main() -> None:
     except BrokenPipeError:  # the reader has exited, as with `| head`; discard the remaining output
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
+    except OSError as error:
+        if error.errno != errno.ENAMETOOLONG:
+            raise
+        print(f"Error: The path {error.filename!s:.100}... is too long for the file system.", file=sys.stderr)
+        sys.exit(2)
 
 
 if __name__ == "__main__":

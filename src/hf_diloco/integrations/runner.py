@@ -14,6 +14,7 @@ from hf_diloco.integrations.autoattach.hooks import install, program
 from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.integrations.autoattach.seeding import seed_from_run
+from hf_diloco.integrations.autoattach.single_rank import RankRestart
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
 from hf_diloco.integrations.shared.setup.refusals import reject
 from hf_diloco.links.prestart import prestart_link
@@ -37,6 +38,7 @@ def find_target(argv: Sequence[str]) -> Target:
 
 def run(target: Target) -> None:
     """Run the program as a learner, attaching to its Trainer or Accelerate loop unless ``--no-attach`` is set."""
+    rank_restart = RankRestart(target)
     begin_rank(target)
     if target.kind in ("script", "module") and is_first_rank():  # a CLI often trains in a child
         prestart_link()
@@ -53,6 +55,7 @@ def run(target: Target) -> None:
             lifecycle.report_exit_code(NOT_ATTACHABLE)
         raise
     except Exception as error:
+        rank_restart.restart_if_needed(error)
         lifecycle.report_failure(error)  # the launcher may kill this rank before its exit handlers have finished
         if isinstance(error, JoinError | OtherRankError):
             sys.excepthook = _print_without_traceback

@@ -15,6 +15,7 @@ import yaml
 
 from hf_diloco.errors import ConfigError
 from hf_diloco.launcher.config_file import SECTION, learner_settings, read_config_file
+from hf_diloco.limits import check_limits
 from hf_diloco.processes.memory_file import create_memory_file
 
 # hf-diloco chooses these for each learner, so Accelerate must not reject the file for them.
@@ -126,9 +127,11 @@ def _read(path: Path, *, is_saved: bool) -> AccelerateConfig:
 def _count(path: Path, key: str, value: object) -> int | None:
     """Return a positive number. Accelerate writes -1 for one that the command has to give."""
     try:
-        return max(int(str(value or 0)), 0) or None
+        number = int(str(value or 0))
     except ValueError:
         raise ConfigError(f"{path} has {key}: {value!r}, which is not a whole number.") from None
+    check_limits({key: number})
+    return number if number > 0 else None
 
 
 def _unsupported(path: Path, key: str, value: object) -> ConfigError:

@@ -8,7 +8,6 @@ import os
 import re
 import types
 import typing
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +20,7 @@ from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.core.settings import SyncerConfig, is_auto
 from hf_diloco.errors import ConfigError, Setting
 from hf_diloco.launcher.job_options import NAMES, JobOptions
+from hf_diloco.limits import MAX_ALIASES, MAX_CONFIG_BYTES, MAX_NESTING, read_text
 
 SECTION = "diloco_config"
 
@@ -55,10 +55,10 @@ def read_config_file(path: Path) -> ConfigFile:
         ConfigError: The file is unreadable, or its ``diloco_config`` section has an unknown key or an invalid value.
     """
     try:
-        content = path.read_bytes()
-        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+        text = read_text(path, MAX_CONFIG_BYTES)
         # YAML allows neither tabs for indentation nor the no-break spaces of text that was copied from a web page.
         text = re.sub(r"(?m)^[ \t]+", lambda indent: indent[0].expandtabs(2), text.replace("\xa0", " "))
+        _check_structure(text)
         values = yaml.safe_load(text)
         # The section is read as text: YAML would turn `1e-3` into a string, `010` into 8 and `12:30` into 750.
         root = yaml.compose(text, yaml.SafeLoader)
@@ -123,6 +123,16 @@ def learner_settings(path: Path) -> dict[str, str]:
     """Return the learner settings in a config file, as environment variables."""
     section = read_config_file(path).section
     return {_variable(name): str(section[name]) for name in section.keys() & _LEARNER_SETTINGS.keys()}
+
+
+def _check_structure(text: str) -> None:
+    """Raise `ValueError` if YAML would exhaust the stack or the memory when it is loaded."""
+    depth = num_aliases = 0
+    for event in yaml.parse(text, yaml.SafeLoader):
+        depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+        num_aliases += isinstance(event, yaml.AliasEvent)
+        if depth > MAX_NESTING or num_aliases > MAX_ALIASES:
+            raise ValueError(f"It is above the limit of {MAX_NESTING} nested levels or {MAX_ALIASES} aliases")
 
 
 def _read_section(path: Path, sections: Iterable[yaml.Node]) -> dict[str, Any]:

@@ -27,6 +27,7 @@ from hf_diloco.launcher.outcome import RunResult
 from hf_diloco.launcher.reporter import LogReporter, Reporter
 from hf_diloco.launcher.supervisor import Supervisor, new_run_dir
 from hf_diloco.launcher.worker import POLL_SECONDS
+from hf_diloco.limits import check_limits
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
 from hf_diloco.syncer.history.restore import holds_run, restore_if_empty
@@ -138,6 +139,7 @@ class Run:
             report_to=report_to,
             metrics_port=metrics_port,
         )
+        check_limits(vars(job) | run_settings(defaults) | settings)
         if resume and job.run_dir is None:
             raise ConfigError("--resume requires the --run-dir of the earlier run.")
         if rollback_to is not None and not resume:

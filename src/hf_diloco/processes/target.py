@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.limits import check_size
 
 RUNNER = "hf_diloco.integrations.runner"
 NO_ATTACH = "--no-attach"
@@ -66,6 +67,8 @@ class Target:
             return cls("module", arguments[0], tuple(arguments[1:]), attaches)
         if os.path.isfile(name) and _is_executable(Path(name)):
             return cls("executable", os.path.abspath(name), tuple(arguments), attaches)
+        if os.path.isfile(name) and not zipfile.is_zipfile(name):
+            check_size(name)
         if os.path.isfile(name) or os.path.isfile(os.path.join(name, "__main__.py")):
             return cls("script", name, tuple(arguments), attaches)
         if importlib.metadata.entry_points(group="console_scripts", name=name):
@@ -73,6 +76,12 @@ class Target:
         if path := shutil.which(name):
             return cls("executable", path, tuple(arguments), attaches)
         raise ConfigError(f"The script or command {name!r} does not exist. {_EXPECTED}")
+
+    @property
+    def words(self) -> list[str]:
+        """The arguments from which `parse` makes this program."""
+        options = [] if self.attaches else [NO_ATTACH]
+        return [*options, *(["-m"] if self.kind == "module" else []), self.name, *self.arguments]
 
     def set_import_path(self) -> None:
         """Set ``sys.path[0]`` as Python would when running this program directly."""

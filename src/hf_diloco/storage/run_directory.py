@@ -30,6 +30,7 @@ from hf_diloco.core.settings import (
     is_auto,
 )
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
+from hf_diloco.limits import read_json
 from hf_diloco.links.port.syncer_secret import given_syncer_secret
 from hf_diloco.links.port.token import make_certificate, read_token, write_token
 from hf_diloco.storage import events, run_format, status_file
@@ -277,7 +278,7 @@ class RunDirectory:
                 ``MAY_CHANGE`` after the initial parameters have been received.
         """
         try:
-            stored = msgspec.convert(json.loads(self.config.read_text(encoding="utf-8-sig")), dict[str, Any])
+            stored = msgspec.convert(read_json(self.config), dict[str, Any])
             config = config_from_stored(migrate_settings(stored))
         except (OSError, ValueError, msgspec.ValidationError) as error:
             raise ConfigError(

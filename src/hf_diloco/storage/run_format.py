@@ -13,6 +13,7 @@ import msgspec
 
 from hf_diloco import __version__
 from hf_diloco.errors import DiLoCoError, UnsupportedError
+from hf_diloco.limits import read_json
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.files import building, link_or_copy
 from hf_diloco.storage.migrations.chain import FIRST_FORMAT
@@ -41,8 +42,8 @@ def check_format(run_dir: Path) -> int:
     if not os.path.exists(path):
         return FIRST_FORMAT
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=RunFormat)
-    except (OSError, msgspec.DecodeError) as error:
+        found = msgspec.convert(read_json(path), RunFormat)
+    except (OSError, ValueError, msgspec.ValidationError) as error:
         raise DiLoCoError(f"{path} cannot be read: {error}. Restore it from a backup.") from None
     if found.format > RUN_FORMAT:
         raise UnsupportedError(

@@ -104,7 +104,7 @@ def test_low_bandwidth_slows_only_synchronous_methods():
     [
         ({"num_chips": 64, "num_learners": 9}, "are 8 slices, and each learner needs one"),
         ({"num_chips": 0}, "at least 1"),
-        ({"step_seconds": (1.0, 0.0)}, "above 0"),
+        ({"step_seconds": (1.0, 0.0)}, "at least 1e-9"),
         ({"step_seconds": (1.0, 2.0), "num_learners": 1}, "at most 1, one for each learner"),
         ({"away_seconds": math.nan}, "above 0"),
     ],

@@ -19,6 +19,7 @@ from hf_diloco.launcher.commands import Launcher, plan_launchers, training_comma
 from hf_diloco.launcher.devices import names_of_gpus
 from hf_diloco.launcher.local import LocalRun
 from hf_diloco.launcher.supervisor import new_run_dir
+from hf_diloco.limits import MAX_FAULTS, check_limit
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.tape import read_events
 from hf_diloco.syncer.monitoring.display import Display
@@ -129,6 +130,7 @@ def chaos(
     seconds = 60 * minutes
     if not math.isfinite(seconds + every_seconds):
         raise ConfigError("--minutes and --every-seconds must be finite.")
+    check_limit("The number of faults in these --minutes", seconds / every_seconds, MAX_FAULTS)
     if path.is_dir() and any(path.iterdir()):
         raise ConfigError(f"{path} is not empty. Choose another --run-dir.")
     launchers = plan_launchers(num_learners, accelerate_config or [], None, names_of_gpus())

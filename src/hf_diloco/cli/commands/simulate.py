@@ -24,6 +24,7 @@ from rich.table import Table
 from hf_diloco.cli.options import with_flags, with_settings
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.limits import MAX_COMBINATIONS, MAX_SIMULATED_EVENTS, check_limit, check_limits
 from hf_diloco.tools.simulate.cluster import DECOUPLED, METHODS, Cluster
 
 Row = dict[str, Any]
@@ -79,7 +80,10 @@ def simulate(
     values = {name: [_parse(name, value) for value in text.split(",")] for name, text in given.items()}
     if tape is None and (unused := sorted(settings.keys() - _MATTER_TO_OTHERS)):
         raise ConfigError(f"--{unused[0].replace('_', '-')} has no effect without --tape. Add --tape or omit it.")
+    check_limit("The number of combinations of the options", math.prod(map(len, values.values())), MAX_COMBINATIONS)
     clusters = [dict(zip(values, chosen, strict=True)) for chosen in itertools.product(*values.values())]
+    for cluster in clusters:
+        check_limits(cluster)
     varied = [name for name, several in values.items() if len(several) > 1]
     if tape is not None and varied:
         raise ConfigError(f"--tape simulates one cluster. Pass a single value for {varied[0]}.")
@@ -88,6 +92,8 @@ def simulate(
     cells = [({name: one[name] for name in varied}, Cluster(**one), how) for one in clusters for how in wanted]
     if "line_gbits" in given and all(one.num_sites == 1 and not one.num_scavenged_learners for _, one, _ in cells):
         raise ConfigError("--bandwidth-gbps has no effect within one site. Also pass --num-sites.")
+    num_events = days * num_seeds * sum(cluster.events_per_day for _, cluster, _ in cells)
+    check_limit("The number of failures and slowdowns in these --days and seeds", num_events, MAX_SIMULATED_EVENTS)
     config = SyncerConfig(**{"expected_learners": settings.get("min_quorum", 1), **settings})
     if tape is not None:
         _write_tape(cells[0][1], settings, tape)

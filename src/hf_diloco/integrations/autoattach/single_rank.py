@@ -7,11 +7,16 @@ They cannot be set from the start. Accelerate would then create a process group 
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 from urllib.parse import parse_qs, urlparse
 
 from hf_diloco.integrations.autoattach.imports import when_imported
+from hf_diloco.integrations.shared.setup.joined import has_joined
 from hf_diloco.integrations.shared.setup.rank_store import num_launched_ranks
+from hf_diloco.links.host import helper
+from hf_diloco.processes.accelerate_launch import become_script
+from hf_diloco.processes.target import RUNNER, Target
 
 # No other rank has to find the port, so the system can choose a free one.
 _VARIABLES = {
@@ -25,6 +30,24 @@ def supply_rank_variables_on_demand() -> None:
     if num_launched_ranks() == 1:
         when_imported("torch.distributed.rendezvous", _patch_rendezvous)
         when_imported("deepspeed.comm.comm", _patch_deepspeed)
+
+
+class RankRestart:
+    """Starts a program again with the variables, if it reads one itself. Create this before the program runs."""
+
+    def __init__(self, target: Target) -> None:
+        self._command = [sys.executable, "-m", RUNNER, *target.words]
+        self._directory = os.getcwd()
+        self._environment = dict(os.environ)
+
+    def restart_if_needed(self, error: Exception) -> None:
+        """Replace this process if a missing variable has ended the program before its training."""
+        name = str(error.args[0]) if isinstance(error, KeyError) and error.args else ""
+        if name in _VARIABLES and name not in self._environment and num_launched_ranks() == 1 and not has_joined():
+            print(f"hf-diloco: the script reads {name}, so it starts again as under torchrun.", file=sys.stderr)
+            helper.end_unused()  # `exec` skips the exit handlers
+            os.chdir(self._directory)
+            become_script(self._command, _VARIABLES | self._environment)
 
 
 def _supply() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -10,6 +12,7 @@ import torch
 import transformers
 
 from hf_diloco.errors import ConfigError
+from hf_diloco.limits import MAX_LAYERS, check_limit, check_limits, check_size
 
 _NUMBER = re.compile(r"(\d+(?:\.\d*)?(?:e\d+)?)([kmbt]?)", re.IGNORECASE)
 _UNITS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
@@ -28,7 +31,9 @@ def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[
     if (number := _NUMBER.fullmatch(model)) and not Path(model).exists():
         if lora_rank is not None:
             raise ConfigError(f"Adapter size depends on the layers. Pass a config.json instead of {model}.")
-        if (num_parameters := round(float(number[1]) * _UNITS[number[2].lower()])) < 1:
+        count = float(number[1]) * _UNITS[number[2].lower()]
+        check_limits({"num_parameters": count})
+        if (num_parameters := round(count)) < 1:
             raise ConfigError(f"{model} is not a valid parameter count. Use a value such as 135M or 7B.")
         return {"all": (num_parameters,)}
     with torch.device("meta"):
@@ -43,12 +48,15 @@ def trained_shapes(model: str, lora_rank: int | None = None) -> dict[str, tuple[
             raise ConfigError(
                 f"Cannot build the model {model!r}: {reason}. Fix its config.json, or pass a parameter count (7B)."
             ) from error
+    check_limits({"num_parameters": sum(tensor.numel() for tensor in built.parameters())})
     return {name: tuple(tensor.shape) for name, tensor in built.named_parameters() if tensor.requires_grad}
 
 
 def _build(model: str) -> Any:
     if not Path(model).exists() and (model.startswith((".", "/", "~")) or model.endswith(".json")):
         raise ConfigError(f"{model} does not exist. Pass a directory with a config.json, or a parameter count (7B).")
+    if (file := Path(model, "config.json") if Path(model).is_dir() else Path(model)).is_file():
+        _check_config_file(file)
     try:
         config = transformers.AutoConfig.from_pretrained(model)
     except Exception as error:  # the validators of a configuration raise many types
@@ -64,6 +72,20 @@ def _build(model: str) -> Any:
         if kind := getattr(transformers, name, None):
             return kind(config)
     return _auto_class(config).from_config(config)
+
+
+def _check_config_file(file: Path) -> None:
+    """Raise `ConfigError` if Transformers would run out of time or memory on a model's configuration."""
+
+    def check_layers(values: dict[str, Any]) -> dict[str, Any]:
+        for key, value in values.items():
+            if key.endswith(("layer", "layers")) and isinstance(value, int):
+                check_limit(f"{key} in {file}", value, MAX_LAYERS)
+        return values
+
+    check_size(file)
+    with contextlib.suppress(OSError, UnicodeError, json.JSONDecodeError):  # Transformers reports these
+        json.loads(file.read_bytes(), object_hook=check_layers)
 
 
 def _needs_own_code(model: str) -> bool:

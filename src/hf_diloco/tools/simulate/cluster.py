@@ -54,8 +54,8 @@ class Cluster:
                      "line_gbits", "num_parameters"):  # fmt: skip
             require(self, name, getattr(self, name) > 0, "above 0")
         require(self, "slowdown", 1 <= self.slowdown < math.inf, "at least 1, and finite")
-        in_range = self.step_seconds != () and all(0 < seconds < math.inf for seconds in self.step_seconds)
-        require(self, "step_seconds", in_range, "above 0, and finite")
+        in_range = self.step_seconds != () and all(1e-9 <= seconds < math.inf for seconds in self.step_seconds)
+        require(self, "step_seconds", in_range, "at least 1e-9, and finite")
         max_learners = self.num_learners + self.num_scavenged_learners
         require(
             self,
@@ -82,6 +82,12 @@ class Cluster:
     def num_slices(self) -> int:
         """The number of complete slices (groups of chips that fail together), not counting temporary learners."""
         return self.num_chips // self.chips_per_slice
+
+    @property
+    def events_per_day(self) -> float:
+        """The expected number of failures and slowdowns, to which the cost of a simulation is proportional."""
+        num_failures = self.num_chips / self.chip_hours_between_failures
+        return 24 * (num_failures + self.num_learners / self.hours_between_slowdowns)
 
     def transfer_seconds(self, num_values: float, wire_format: str) -> float:
         """Return the time to send ``num_values`` values over a site's network link."""

@@ -119,8 +119,8 @@ class Forecast:
             )
 
         if site.syncer_cpu is None:
-            may_add_shards = "syncer_shards" not in given
-            self.cpu, self.needs = sized_syncer(needs_with, self.site.step_seconds, may_add_shards=may_add_shards)
+            max_shards = 0 if "syncer_shards" in given else asked.num_fragments
+            self.cpu, self.needs = sized_syncer(needs_with, self.site.step_seconds, max_shards=max_shards)
         else:
             self.cpu, self.needs = site.syncer_cpu, needs_with(site.syncer_cpu, 0)
         self.site = replace(self.site, syncer_cpu=self.cpu)

@@ -7,6 +7,7 @@ The estimates use the same fragment layout, merge schedule, link policy and flow
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -183,7 +184,12 @@ class Needs:
             config, num_fragments=self._num_fragments, expected_learners=num_learners, min_quorum=1
         )
         sizes = [fragment.num_parameters for fragment in self.layout.fragments]
-        self.join = sum(encoded_size(size, "fp32") for size in sizes)
+        num_of_size = Counter(sizes)  # a trillion parameters make thousands of fragments, of few sizes
+
+        def model_bytes(wire_format: str) -> int:
+            return sum(count * encoded_size(size, wire_format) for size, count in num_of_size.items())
+
+        self.join = model_bytes("fp32")
         self.state = sum(sizes) * state_bytes_per_parameter(self.resolved_config)
         self.checkpoint = sum(sizes) * checkpoint_bytes_per_parameter(self.resolved_config)
         num_owned = len(fragments_of(COORDINATOR, config.syncer_shards, self._num_fragments))
@@ -199,12 +205,12 @@ class Needs:
         self._max_interval = min(config.sync_every, self._interval_after_crashes(REMEMBERED_STEPS))
         self.sync_every = max(round(self._max_interval), math.ceil(self._min_interval))
         self.upload_format = self.links.uploads[0].wire_format
-        self.uploads = sum(encoded_size(size, self.upload_format) for size in sizes)  # one of each fragment
-        self.merges = sum(encoded_size(size, self.links.download_format) for size in sizes)
+        self.uploads = model_bytes(self.upload_format)  # one of each fragment
+        self.merges = model_bytes(self.links.download_format)
         is_slow = not link.download_fits(relative_size("fp32"), self.sync_every)
         rounded_format = max(PRECISE_FORMAT, self.links.download_format, key=relative_size)
         late_format = rounded_format if is_slow and allows_lagging(config) else "fp32"
-        self.late_join = sum(encoded_size(size, late_format) for size in sizes)
+        self.late_join = model_bytes(late_format)
         # On the largest shard's disk, for the initial parameters, and again for each learner that lags.
         self.held_copy = self.shard_fraction * self.join if allows_lagging(config) else 0.0
         self.holds_copies_in_memory = spares_disk(self.layout.num_parameters)

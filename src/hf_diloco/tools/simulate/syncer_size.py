@@ -13,14 +13,14 @@ _EARLY_SHARE = 0.5  # A syncer of the right size whitens at this share of the us
 
 
 def sized_syncer(
-    needs_with: Callable[[SyncerCpu, int], Needs], step_seconds: float, *, may_add_shards: bool
+    needs_with: Callable[[SyncerCpu, int], Needs], step_seconds: float, *, max_shards: int
 ) -> tuple[SyncerCpu, Needs]:
     """Return the CPU of each host, and the run, for the smallest syncer that does not hold pre-training back.
 
     Args:
         needs_with: Returns the recommended run for a CPU. Its second argument fixes the shards, unless it is 0.
         step_seconds: The step time of the run.
-        may_add_shards: Whether further hosts may help if the largest one cannot whiten whole matrices.
+        max_shards: Up to how many hosts may help if the largest one cannot whiten whole matrices.
     """
     largest = SyncerCpu(CORE_COUNTS[-1])
     best = needs_with(largest, 0)
@@ -28,7 +28,7 @@ def sized_syncer(
         needs = needs_with(cpu, 0)
         if needs.config == best.config and _whitens(needs, cpu, step_seconds, _EARLY_SHARE):
             return cpu, needs
-    max_shards = min(best.layout.num_fragments, MAX_SYNCER_SHARDS) if may_add_shards else 0
+    max_shards = min(max_shards, best.layout.num_fragments, MAX_SYNCER_SHARDS)
     if not _whitens(best, largest, step_seconds):
         for num_shards in range(best.config.syncer_shards + 1, max_shards + 1):
             needs = needs_with(largest, num_shards)
