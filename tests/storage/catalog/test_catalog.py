@@ -86,12 +86,28 @@ def test_model_is_released_only_when_the_better_one_is_on_disk(run):
     run.report(score_of(1.0, second := run.reach(4)))
     run.catalog.begin_checkpoint()
     run.catalog.end_checkpoint([checkpoint_at(2)])  # The write has failed.
-    run.reach(40)
+    run.reach(5)
     assert (run.offered, run.catalog.wanted, run.catalog.due) == ([(2.0, 2)], (first, second), (second,))
     run.write()
-    assert (run.offered, run.lost, run.catalog.due) == ([(1.0, 40)], [], ())
-    assert run.catalog.wanted == (weights_at(40),)
-    assert run.status().kept_models["first"] == KeptModel(checkpoint_step=40, is_exact=False, steps_ahead=36)
+    assert (run.offered, run.lost, run.catalog.due) == ([(1.0, 5)], [], ())
+    assert run.catalog.wanted == (weights_at(5),)
+    assert run.status().kept_models["first"] == KeptModel(checkpoint_step=5, is_exact=False, steps_ahead=1)
+
+
+def test_stand_in_does_not_release_an_exact_model_that_is_nearer(run):
+    run.report(score_of(2.0, first := run.reach(2)))
+    run.write()
+    run.report(score_of(1.0, run.reach(4)))
+    run.reach(7)
+    run.write()
+    for catalog in (run.catalog, Run(run.catalog.scores, disk=run.catalog.stored).catalog):
+        assert ([one.score.cost for one in catalog.offers], catalog.wanted) == ([2.0], (first,))
+    run.write()
+    assert (run.offered, run.lost, run.catalog.due) == ([(2.0, 2)], [1.0], ())
+    run.report(score_of(1.5, run.reach(20)))
+    run.reach(30)
+    run.write()
+    assert run.offered == [(1.5, 30)]
 
 
 def test_checkpoint_that_the_writer_may_delete_releases_no_model(run):
@@ -185,9 +201,9 @@ def test_announced_evaluation_gets_a_checkpoint_although_a_merge_came_first(run)
     assert (run.offered, run.lost) == ([(1.0, 3)], [])
 
 
-def test_weights_get_out_of_reach_while_a_shard_is_missing(run):
+def test_weights_that_are_passed_while_a_shard_is_missing_are_lost(run):
     run.report(score_of(1.0, weights := run.reach(2), checkpoint=""))
-    for step, due in [(4, (weights,)), (30, ())]:
+    for step, due in [(2, (weights,)), (3, ()), (4, ())]:
         run.reach(step)
         run.catalog.postpone()
         assert run.catalog.due == due

@@ -5,7 +5,8 @@ Scores compete in *contests*. Each stage has one for the losses of ``--eval-ever
 1. Weights are *wanted* while a learner evaluates them, and while no better score of their contest has a checkpoint.
    Before any checkpoint is pruned, ``storage/evaluated.py`` makes theirs the content of ``evaluated/``.
 2. A checkpoint belongs to a score if it has the evaluated weights, or was written for that evaluation. Nothing is
-   uploaded, so the latter differs from them if a merge came first, or if they were a learner's local ones.
+   uploaded, so the latter differs from them if a merge came first, or if they were a learner's local ones. Such
+   a *stand-in* does not replace an exact model that is nearer to the evaluated weights, because its score is unknown.
 3. A checkpoint is *due* when the global model reaches wanted weights. If the disk has no room for it, merges pause.
 4. Each contest *offers* its best score that has a checkpoint. A model is therefore *released* only when a better one is
    on disk, or when a rollback undoes it. A branch begins without scores.
@@ -79,6 +80,7 @@ class Catalog:
         self._evaluating: dict[int, WeightsId] = {}  # by learner
         self._waiting: set[WeightsId] = set()  # These are wanted, and can still get a checkpoint.
         self._reached: set[WeightsId] = set()  # These wait for their checkpoint, however long the disk takes.
+        self._missed: set[WeightsId] = set()  # The global model has passed these while no checkpoint was possible.
         self._step = math.inf  # of the global model, as a mean over its fragments; infinite unless the run trains
         self._reach_steps = 0.0
         self._is_closed = False
@@ -130,7 +132,8 @@ class Catalog:
         self._settle()
 
     def postpone(self) -> None:
-        """Give up the weights that get out of reach while no checkpoint is possible, as without a syncer shard."""
+        """Give up the weights that the run passes while no checkpoint is possible, as without a syncer shard."""
+        self._missed |= {one for one in self._reached if one.digest and one.step < self._step}
         self._reached.clear()
         self._settle()
 
@@ -141,15 +144,19 @@ class Catalog:
 
     def _settle(self) -> None:
         """Apply the rules to the current state."""
-        entries = [self._with_stand_in(entry) for entry in self.scores.entries]
+        entries: list[ScriptScore] = []
+        for entry in self.scores.entries:
+            entries.append(self._with_stand_in(entry, entries))
         self.offers, self.lost, contenders = [], [], []
         for contest in dict.fromkeys(entry.contest for entry in reversed(entries)):
             ranking = sorted((entry for entry in entries if entry.contest == contest), key=lambda entry: entry.cost)
             contenders += self._decide(ranking)
         needed = [*contenders, *(offer.saved for offer in self.offers)]
         self.scores = replace(self.scores, entries=tuple(entry for entry in entries if entry in needed))
-        wanted = [*(entry.stand_in or entry.weights for entry in contenders), *self._evaluating.values()]
+        usable = [entry for entry in contenders if self._checkpoint(entry) or not self._candidate(entry)]
+        wanted = [*(entry.stand_in or entry.weights for entry in usable), *self._evaluating.values()]
         self.wanted = tuple(dict.fromkeys(filter(None, wanted)))
+        self._missed.intersection_update(self.wanted)
         found = {one: checkpoint_of(one, self._reliable) for one in self.wanted}
         if self._is_writing:  # The writer may delete the others at any moment.
             self._reliable = [one for one in self._reliable if one in found.values()]
@@ -160,7 +167,7 @@ class Catalog:
         """Add the offer and the lost score of a contest, and return the entries whose weights are wanted."""
         kept = [entry for entry in ranking if self._checkpoint(entry)][:1]
         better = [entry for entry in ranking if not kept or entry.cost < kept[0].cost]
-        waiting = [entry for entry in better if self._is_waiting(entry.weights)]
+        waiting = [entry for entry in better if self._is_waiting(entry.weights) and not self._candidate(entry)]
         lost = [entry for entry in better if entry not in waiting][:1]
         saved = [entry for entry in ranking if entry.checkpoint]
         # Only its script can have a model whose weights are unknown, such as one from before the run.
@@ -174,22 +181,36 @@ class Catalog:
         return [*kept, *waiting[:1], *waiting[-1:], *lost]
 
     def _checkpoint(self, entry: ScriptScore) -> StoredWeights | None:
+        """Return the checkpoint that has an entry's weights, or that was accepted as their stand-in."""
+        found = self._candidate(entry)
+        is_exact = found and entry.weights and found.weights.digest == entry.weights.digest
+        return found if is_exact or entry.stand_in else None
+
+    def _candidate(self, entry: ScriptScore) -> StoredWeights | None:
         found = checkpoint_of(entry.stand_in or entry.weights, self._reliable)
         if found is None and entry.weights and entry.model == "final":  # A callback has edited that model.
             finals = (one for one in self._reliable if one.is_final and one.weights.step == entry.weights.step)
             return next(finals, None)
         return found
 
-    def _with_stand_in(self, entry: ScriptScore) -> ScriptScore:
-        """Remember a checkpoint by its weights, because a later one of the same step may replace it."""
-        found = self._checkpoint(entry)
-        if found is None or entry.weights is None or found.weights.digest == entry.weights.digest:
+    def _with_stand_in(self, entry: ScriptScore, earlier: Sequence[ScriptScore]) -> ScriptScore:
+        """Accept a stand-in, and remember it by its weights, because a later checkpoint of its step may replace it."""
+        found, weights = self._candidate(entry), entry.weights
+        if found is None or weights is None or found.weights.digest == weights.digest:
             return entry
+        rivals = [one for one in earlier if one.contest == entry.contest and self._checkpoint(one)]
+        best = min(rivals, key=lambda one: one.cost, default=None)
+        if best and best.weights and not best.stand_in and weights.digest and not entry.stand_in:
+            is_nearer = abs(best.weights.step - weights.step) < abs(found.weights.step - weights.step)
+            if is_nearer and entry.model != "final":
+                return entry
         return replace(entry, stand_in=found.weights)
 
     def _is_waiting(self, weights: WeightsId | None) -> bool:
         """Return whether weights can still get a checkpoint. Those from before a rollback or a restore cannot."""
         if weights is None or self._is_closed or weights.incarnation < self._ancestry.first_incarnation:
+            return False
+        if weights in self._missed:
             return False
         # If the run has passed global weights that nobody was known to evaluate, any later checkpoint is unrelated.
         is_unexpected = weights.digest and weights not in (*self._waiting, *self._evaluating.values())
