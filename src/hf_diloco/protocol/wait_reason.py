@@ -90,7 +90,7 @@ _WORDINGS = {
     WaitReason.SAVED_WORK: _Wording("to bring the steps in its checkpoint", f"Restart that learner. {_EVICT}"),
     WaitReason.FINAL_UPDATES: _Wording("to send its last updates", _EVICT_WITH_LOSS, is_renewed=True),
     WaitReason.DOWNLOAD: _Wording("to download the final model", _STOP_SYNCER, is_renewed=True),
-    WaitReason.EXIT: _Wording("to disconnect", _STOP_SYNCER),
+    WaitReason.EXIT: _Wording("to download the final buffers and disconnect", _STOP_SYNCER, is_renewed=True),
 }
 
 

@@ -41,6 +41,17 @@ def test_run_ends_with_final_merge_and_save():
     assert syncer.lose(1, permanently=True).rounds.done(syncer.now)
 
 
+def test_syncer_waits_for_the_final_buffers_while_their_learner_is_alive():
+    syncer = Syncer(1)
+    syncer.step(0, 20, finished=True)
+    drain(syncer, 0)
+    assert syncer.save().got(ms.Released)
+    for now in range(round(syncer.now), round(syncer.now) + 2000, 5):
+        assert not syncer.rounds.done(now)
+        syncer.rounds.handle(0, ms.Alive(), now)
+    assert syncer.rounds.done(now + 1000)
+
+
 def test_learners_are_released_only_after_syncer_saves_final_model():
     syncer = Syncer(1)
     syncer.step(0, 20, finished=True)

@@ -190,7 +190,9 @@ class Waits:
         """Wait until a learner has the final parameters and has left."""
         deadlines = []
         if member.instruction in RELEASED:
-            deadlines.append(member.released_at + self._config.link_timeout_seconds)
+            # The release carries the final buffers, which may take any time. Meanwhile, the learner sends heartbeats.
+            silent_at = member.alive_at + member.timeout(IDLE_SECONDS)
+            deadlines.append(max(member.released_at + self._config.link_timeout_seconds, silent_at))
         if member.connection not in LINKED:
             deadlines.append(max(self._reconnects_by(member), member.awaited_until))
         downloads_by = self._downloads_by(member)
