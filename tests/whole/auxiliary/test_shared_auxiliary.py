@@ -43,6 +43,21 @@ def test_late_learner_loads_frozen_weights_from_syncer(tmp_path, caplog, resumed
     world.join()
 
 
+def test_resumed_learner_does_not_keep_a_buffer_with_nan(tmp_path):
+    world = World(tmp_path, num_fragments=2, sync_every=4)
+    done = threading.Event()
+    world.start(train, world, 0, model=make_model(frozen=1.0), steps=10_000, until=done)
+    wait_for_merges(world, 1)
+    run = world.syncer._run
+    run_key = run.ancestry.run_key(run.run_spec.length.amount, 0)
+    late = world.learner(1, model=make_model(frozen=torch.nan), steps=10_000, resumed_at=3, resumed_from=run_key)
+    assert late.join()
+    assert world.models[1].scale.item() == 1
+    late.leave("done")
+    done.set()
+    world.join()
+
+
 def test_all_ranks_load_frozen_weights_from_syncer(tmp_path):
     world = World(tmp_path, expected_learners=2, num_fragments=2, sync_every=4)
     world.start(train, world, 0, model=make_model(frozen=1.0))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 
 from safetensors.torch import load, save
-from torch import Tensor
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 
 from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 from hf_diloco.learner.model.parameters import ModelParameters
@@ -19,7 +20,18 @@ def request_for(parameters: ModelParameters, checkpoint_key: str, *, wants_summa
     if wants_summary:
         digests[OPTIMIZER_SUMMARY] = ""
     buffers = tuple(sorted(parameters.buffer_names()))
-    return ms.NeedAuxiliary(digests=tuple(digests.items()), buffers=buffers, checkpoint_key=checkpoint_key)
+    restored = parameters.auxiliary_tensors() if checkpoint_key else {}
+    with_nan = tuple(name for name, stored in restored.items() if name in digests and _has_nan(stored.tensor))
+    return ms.NeedAuxiliary(
+        digests=tuple(digests.items()), buffers=buffers, with_nan=with_nan, checkpoint_key=checkpoint_key
+    )
+
+
+def _has_nan(tensor: Tensor) -> bool:
+    """Look at this rank's part of a tensor. Infinite values do not count, because masks and observers have them."""
+    local = tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    is_plain = type(local) in (Tensor, nn.Parameter) and local.is_floating_point() and not local.is_meta
+    return is_plain and bool(local.isnan().any())
 
 
 def load_auxiliary(values: dict[str, Tensor], parameters: ModelParameters, ranks: Ranks) -> Tensor | None:

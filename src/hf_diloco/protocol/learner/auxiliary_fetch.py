@@ -38,8 +38,10 @@ class AuxiliaryFetch:
 
     def begin_reset(self) -> None:
         """Wait for the values that undo the learner's own changes."""
-        digests = tuple((name, "") for name in sorted(self.names_to_reset))
-        self.begin(ms.NeedAuxiliary(digests=digests, reset_number=self._request.reset_number + 1))
+        # A tensor that becomes NaN again looks as if it had not changed since the process started.
+        with_nan = self._request.with_nan
+        digests = tuple((name, "") for name in sorted({*self.names_to_reset, *with_nan}))
+        self.begin(ms.NeedAuxiliary(digests=digests, with_nan=with_nan, reset_number=self._request.reset_number + 1))
 
     def restart(self) -> None:
         """Discard what has been received, and wait for a new answer to the same request."""

@@ -27,6 +27,7 @@ class NeedAuxiliary:
 
     digests: tuple[tuple[str, str], ...] = ()  # Each tensor has a name and a hash, which is empty if it is unknown.
     buffers: tuple[str, ...] = ()  # Training may have changed these, even if the syncer has not seen that.
+    with_nan: tuple[str, ...] = ()  # These held NaN in the checkpoint from which the process has started.
     reset_number: int = 0  # This counts the resets of the process, including this one. It is 0 on joining.
     checkpoint_key: str = ""  # The key in `Hello` is the run's instead, as soon as the first fragment has arrived.
 

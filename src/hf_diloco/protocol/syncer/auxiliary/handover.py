@@ -26,7 +26,7 @@ class RunValues(NamedTuple):
 def kept_on_joining(
     hello: ms.Hello, request: ms.NeedAuxiliary, run: RunValues, ancestry: Ancestry, *, was_faulty: bool
 ) -> set[str]:
-    """Return the tensors that a new process keeps from its checkpoint.
+    """Return the tensors that a new process keeps from its checkpoint. None of them has NaN, which never fades.
 
     Args:
         hello: Its first message, after the decision on the unmerged steps in that checkpoint.
@@ -41,13 +41,14 @@ def kept_on_joining(
 
     # It keeps its parameters too, and a rejection of those resets both.
     if hello.continues_checkpoint:
-        return {*buffers, *run.changed_at}
+        return {*buffers, *run.changed_at}.difference(request.with_nan)
     newer = {name for name in run.large if run.changed_at[name] <= hello.resumed_at}
     never_sent = {name for name in (*buffers, *run.changed_at) if not run.changed_at.get(name)}
 
     # A rollback or a branch also leaves out earlier steps, if they were not merged yet at its checkpoint.
     has_forked = ancestry.knows(run_key) and not ancestry.is_current(run_key)
-    return newer if was_faulty or has_forked else newer | never_sent
+    kept = newer if was_faulty or has_forked else newer | never_sent
+    return kept.difference(request.with_nan)
 
 
 def kept_in_reset(run: RunValues, outer_step: int, sync_every: int, *, was_invalid: bool) -> set[str]:
