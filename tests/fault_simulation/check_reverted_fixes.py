@@ -32,6 +32,14 @@ DELETES_UNKNOWN_FILES = Edit(
     "storage/mirror/final_model.py", "(owned & sizes.keys()) - model.keys()", "sizes.keys() - local.keys()"
 )
 
+
+def publishes_without_journal(condition: str) -> Edit:
+    """Let a merge go on after its journal has failed, on the shards whose directory meets a condition."""
+    old = "written.set_exception(error)"
+    new = f"written.set_result(Written(None)) if {condition} str(self._directory) else {old}"
+    return Edit("storage/journal.py", old, new)
+
+
 # By bug, the expected problem and the edits that bring the bug back.
 REVERTS = {
     "a learner that was overtaken early adds its steps": (
@@ -94,12 +102,18 @@ REVERTS = {
         Edit(
             "syncer/run.py",
             "self.health.spikes.make_room",
-            "lambda: __import__('shutil').rmtree(run_directory.evaluated, ignore_errors=True)",
+            "lambda _: __import__('shutil').rmtree(run_directory.evaluated, ignore_errors=True)",
         ),
     ),
     "merges go on while the disk has no room for an evaluated model": (
         "export:",
-        Edit("syncer/history/checkpointing.py", "            if not self._is_wanted:\n", "            if True:\n"),
+        Edit("syncer/history/checkpointing.py", "if self._is_wanted and lacks_room(error):", "if False:"),
+    ),
+    "a stop on a full disk loses merges": ("merges were lost", publishes_without_journal("'shard-' not in")),
+    "a stop with a full disk on a shard loses merges": ("merges were lost", publishes_without_journal("'shard-' in")),
+    "a stop that has not saved the run claims success": (
+        "stop:",
+        Edit("cli/commands/stop.py", "if status.unsaved:", "if False:"),
     ),
     "a branch offers the lowest loss of its parent with its own first checkpoint": (
         "export:",

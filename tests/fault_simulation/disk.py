@@ -52,6 +52,7 @@ class Disk:
     def reset(self, flush_seconds: float) -> None:
         self.flush_seconds = flush_seconds
         self._limits: dict[str, tuple[int, float]] = {}  # by process name, the capacity in bytes and its end
+        self._with_spared_tape: set[str] = set()  # process names
         self.refusals: list[Refusal] = []
         # A process notices a full disk only when a write fails. From then on, it may stall until there is room.
         self.stalled_until: dict[Process, float] = {}
@@ -60,9 +61,19 @@ class Disk:
         while self._descriptors:
             os.close(self._descriptors.pop())
 
-    def limit(self, name: str, capacity_bytes: int, until: float) -> None:
-        """Set the capacity of the disk of a service, until its operator makes room."""
+    def limit(self, name: str, capacity_bytes: int, until: float, *, spares_tape: bool = False) -> None:
+        """Set the capacity of the disk of a service, until its operator makes room.
+
+        With ``spares_tape``, the small writes of the tape and the status still succeed, as on a nearly full disk.
+        """
         self._limits[name] = capacity_bytes, until
+        self._with_spared_tape.discard(name)
+        if spares_tape:
+            self._with_spared_tape.add(name)
+
+    def _is_spared(self, process: Process, descriptor: int) -> bool:
+        name = Path(os.readlink(f"/proc/self/fd/{descriptor}")).name
+        return process.name in self._with_spared_tape and ("tape.jsonl" in name or name == "status.tmp")
 
     def usage(self, _: Path) -> SimpleNamespace:
         """Stand in for `shutil.disk_usage`. The result is negative if the disk holds more than it can flush."""
@@ -84,7 +95,7 @@ class Disk:
         process.before_write("flush")
         scheduler.sleep(self.flush_seconds * scheduler.rng.random())
         if stat.S_ISREG(found.st_mode):
-            if self.usage(ROOT).free < 0:
+            if self.usage(ROOT).free < 0 and not self._is_spared(process, descriptor):
                 self._refuse(process, descriptor)
             if found.st_ino not in self._flushed_bytes:
                 self._descriptors.append(os.dup(descriptor))  # so that no other file gets this inode

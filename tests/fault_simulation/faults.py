@@ -12,9 +12,10 @@ from functools import partial
 
 from fault_simulation.checks import mirrors as mirror_checks
 from fault_simulation.checks.results import check_result
+from fault_simulation.checks.stops import check_stopped
 from fault_simulation.disk import ROOT, disk, used_bytes
 from fault_simulation.network import network
-from fault_simulation.scenario import LONG_RUN_STEPS, log_uniform
+from fault_simulation.scenario import LONG_RUN_STEPS, Scenario, log_uniform
 from fault_simulation.scheduler import Process, scheduler
 from fault_simulation.services import Service, hf_diloco
 from fault_simulation.world import Run, World
@@ -100,14 +101,38 @@ def nearly_fill_disk(world: World, run: Run) -> None:
 
 def _limit_disk(run: Run, server: Service, capacity_bytes: int, seconds: float) -> None:
     disk.limit(server.name, capacity_bytes, until=scheduler.now + seconds)
-    server.excuses.append(lambda error: "No space left" in str(error))
+    _excuse_full_disk(run, server)
 
-    def follows_advice(error: Exception) -> bool:  # a shard has lost merges that it could not write
-        if is_advised := "restart the coordinator and then the shard" in str(error):
-            run.syncer.kill()
-        return is_advised
 
-    server.excuses.append(follows_advice)
+def _excuse_full_disk(run: Run, server: Service) -> None:
+    for service in (server, run.syncer):  # A syncer that is stopped reports what a shard could not write.
+        service.excuses.append(lambda error: "No space left" in str(error))
+
+
+def stop_on_full_disk(world: World, run: Run) -> None:
+    """Stop or signal a run while a disk has no room for a checkpoint, and often none for its journal either."""
+    rng, step_seconds = world.rng, world.scenario.step_seconds
+    if not world.wait_until(lambda: run.status().merges or run.syncer.is_done, 100) or run.syncer.is_done:
+        return
+    server = _choose(world, [*run.servers, *run.servers[1:]])
+    directory = ROOT / server.name
+    checkpoint_bytes = max(map(used_bytes, directory.glob("checkpoints/step-*")), default=0)
+    capacity_bytes = used_bytes(directory) + round(rng.choice([0, 0, 0.9]) * checkpoint_bytes)
+    seconds = rng.choice([math.inf, math.inf, rng.uniform(5, 20) * step_seconds])
+    run.faults.append("fill_disk")
+    disk.limit(server.name, capacity_bytes, until=scheduler.now + seconds, spares_tape=True)
+    _excuse_full_disk(run, server)
+    scheduler.sleep(rng.choice([0, rng.uniform(2, 10)]) * step_seconds)
+    if rng.random() < 0.6:
+        run.faults.append("stop_run")
+        stop_run(world, run, timeout_steps=rng.choice([0, 15, 15]))
+    else:
+        for service in dict.fromkeys([rng.choice([run.syncer, server]), run.syncer]):
+            scheduler.note(f"  {service.name} gets a signal")
+            run.faults.append("preempt")
+            service.stop(grace_seconds=30 * max(step_seconds, 1))
+        run.start()
+    disk.limit(server.name, 0, until=scheduler.now)
 
 
 def preempt(world: World, run: Run) -> None:
@@ -200,19 +225,23 @@ def evict(world: World, run: Run) -> None:
 # Ways to continue a run
 
 
-def stop_run(world: World, run: Run) -> None:
+def stop_run(world: World, run: Run, timeout_steps: int = 100) -> None:
     """Stop the run with `hf-diloco stop`, and resume it."""
     if not run.syncer.is_running or run.status().state != "training":
         return
     for service in (run.syncer, *run.learners):
         service.disable_restarts()
     running = [service for service in run.learners if service.is_running]
-    began_at, timeout_seconds = scheduler.now, 100 * max(world.scenario.step_seconds, 1)
+    began_at, timeout_seconds = scheduler.now, timeout_steps * max(world.scenario.step_seconds, 1)
     try:
         hf_diloco("stop", run.path, timeout_seconds=timeout_seconds)
     except DiLoCoError as error:
-        if "has died" not in str(error):  # of an earlier fault
+        scheduler.note(f"  it fails: {error}")
+        blames_disk = run.has_had("fill_disk") and "No space left" in str(error)
+        if not blames_disk and "has died" not in str(error):  # of an earlier fault
             raise
+    else:
+        check_stopped(run)
     if scheduler.now >= began_at + timeout_seconds:
         # Two uploads on a slowed link can outlast the timeout. Its steps must still be merged or reported as lost.
         running = [service for service in running if service.name not in network.slowdowns]
@@ -433,7 +462,13 @@ _CALM_CHANCES = {stop_run: 0.7, join: 0.3, leave: 0.2}
 _OF_MIRROR = [restore, restore, fail_requests, deny_deletes, expire_objects, add_user_files, copy_directory]
 
 
-def draw_faults(world: World) -> list[Fault]:
+def _stops_on_full_disk(scenario: Scenario, seed: int) -> bool:
+    """Choose seeds by their number, which changes no other seed. These remainders spare those of test_simulation.py."""
+    remainders = (4, 5, 6, 9, 10, 11, 12) if scenario.settings["syncer_shards"] > 1 else (4, 5)
+    return not scenario.is_calm and seed % 13 in remainders
+
+
+def draw_faults(world: World, seed: int) -> list[Fault]:
     kinds = 2 * _OF_PROCESSES + _OF_LEARNERS + _COMMANDS
     kinds += 3 * _OF_MIRROR if world.scenario.has_mirror else 2 * [lose_run]
     if world.scenario.is_calm:
@@ -450,5 +485,7 @@ def draw_faults(world: World) -> list[Fault]:
             faults.insert(0, nearly_fill_disk)
     if world.scenario.rejection_chance and stop_run not in faults:
         faults.insert(world.rng.randint(0, len(faults)), world.rng.choice([stop_run, preempt_learner]))
+    if _stops_on_full_disk(world.scenario, seed):
+        faults.insert(0, stop_on_full_disk)
     has_outage = world.scenario.num_steps == LONG_RUN_STEPS and not world.scenario.is_calm
     return [long_outage, *faults] if has_outage else faults

@@ -83,15 +83,15 @@ def simulate(seed: int | str, directory: Path, *, has_more_marks: bool = False) 
 
 def _operate(world: World, seed: int | str) -> None:
     if isinstance(seed, int):
-        _operate_with_faults(world)
+        _operate_with_faults(world, seed)
     else:
         endings.operate(world, seed)
     current_process().kill()
 
 
-def _operate_with_faults(world: World) -> None:
+def _operate_with_faults(world: World, seed: int) -> None:
     world.main.start()
-    _inject_faults(world)
+    _inject_faults(world, seed)
     if _wait_for_end(world):
         for run in world.runs:
             check_run(world, run)
@@ -122,8 +122,11 @@ def _wait_for_end(world: World) -> bool:
     if not run.has_had("extend", "stop_run", "roll_back"):
         leaves = [event for event in read_events(run.directory.tape) if isinstance(event, Leave)]
         departed -= {event.learner_id for event in leaves if event.for_good}
-    awaits_site = any(wait.reason == "only_reader" and wait.learner_id in departed for wait in run.status().waits)
-    if not awaits_site:
+    waits = run.status().waits
+    awaits_site = any(wait.reason == "only_reader" and wait.learner_id in departed for wait in waits)
+    # If a restore undoes the last steps of learners that have finished, only the absent ones could repeat them.
+    awaits_repetition = run.has_had("restore") and any(wait.reason == "restart" and wait.max_seconds for wait in waits)
+    if not awaits_site and not awaits_repetition:
         return False
     for _ in range(_NUM_PARTS_OF_HOUR):
         scheduler.restart_count()
@@ -131,9 +134,9 @@ def _wait_for_end(world: World) -> bool:
     return have_ended()
 
 
-def _inject_faults(world: World) -> None:
+def _inject_faults(world: World, seed: int) -> None:
     run, scenario = world.main, world.scenario
-    faults = draw_faults(world)
+    faults = draw_faults(world, seed)
     for fault in faults:
         scheduler.sleep(scenario.step_seconds * world.rng.uniform(0, 3))
         if world.rng.random() < (0.6 if run.faults else 0.95):  # otherwise it overlaps with the last one

@@ -112,6 +112,7 @@ class Run:
         self.safe_marks: set[int] = set()  # steps that a stop or a restart must not lose
         self.outage_marks: set[int] = set()  # likewise, as long as their learner keeps its disk
         self.parent_tape: list[Event] = []  # of the run that this one was branched from
+        self.refused_epochs: list[int] = []  # The scripts were set to these until the run advised another number.
         self.promises = Promises()
         self.num_syncer_starts = 0  # including those of a run that this one continues
         self.syncer_started_at = 0.0
@@ -201,6 +202,7 @@ class Run:
         # An extension takes effect when a learner joins, so an early rollback cancels it.
         is_extended = any(isinstance(event, Extended) for event in read_events(self.directory.tape)) if found else True
         if is_expected := bool(found) and (self.has_had("restore", "branch") or not is_extended):
+            self.refused_epochs.append(self.job.num_epochs)
             self.job.num_epochs = int(found[1])
         return is_expected
 

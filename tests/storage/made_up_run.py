@@ -36,7 +36,7 @@ class MadeUpRun:
         self.state, self.initial_model = GlobalState(self.run_spec.layout, self.run_spec.config), InitialModel()
         self.initial_model.restore({"frozen": torch.zeros(frozen_values)}, {}, ())
         self.tape = Tape(self.directory.tape, self.stopping)
-        self.journal = Journal(self.directory.journal, self.tape)
+        self.journal = Journal(self.directory.journal)
         self.saver = Saver(self.directory, self.run_spec, self.state, self.initial_model, self.journal)
         self.step = 0
         self.published: dict[tuple[int, Version], torch.Tensor] = {}

@@ -1,3 +1,4 @@
+import errno
 import json
 import resource
 import shutil
@@ -6,13 +7,16 @@ import pytest
 import torch
 
 from hf_diloco.errors import DiLoCoError, DiLoCoWarning
+from hf_diloco.storage import checkpoint as checkpoint_module
 from hf_diloco.storage.checkpoint import (
     checkpoint_paths,
     latest_checkpoint,
     load_checkpoint,
     prune_checkpoints,
+    replace_directory,
     save_checkpoint,
 )
+from hf_diloco.storage.files import NotWrittenError, lacks_room
 from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
@@ -204,3 +208,41 @@ def test_unchanged_files_are_not_rewritten(tmp_path):
     assert (second / "constants.safetensors").samefile(first / "constants.safetensors")
     prune_checkpoints(tmp_path, keep=1)
     assert_whole(latest_checkpoint(tmp_path), 2)
+
+
+def directory_with(path, name):
+    path.mkdir()
+    (path / name).touch()
+    return path
+
+
+def test_replacement_can_be_repeated_after_its_last_sync_has_failed(tmp_path, monkeypatch):
+    target = directory_with(tmp_path / "model", "first")
+
+    def flush(path):
+        if path == tmp_path:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_module, "flush", flush)
+        with pytest.raises(OSError, match="No space left"):
+            replace_directory(directory_with(tmp_path / "new", "second"), target)
+    replace_directory(directory_with(tmp_path / "new", "third"), target)
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["model", "third"]
+
+
+def test_replacement_of_a_link_leaves_its_destination_alone(tmp_path):
+    (tmp_path / "model").symlink_to(directory_with(tmp_path / "other", "users"))
+    replace_directory(directory_with(tmp_path / "new", "weights"), tmp_path / "model")
+    assert sorted(path.name for path in tmp_path.rglob("*")) == ["model", "other", "users", "weights"]
+
+
+def test_lack_of_room_is_recognized_inside_an_error_of_safetensors(tmp_path):
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, limits[1]))
+    try:
+        with pytest.raises(NotWrittenError) as failure:
+            save_checkpoint(tmp_path, 1, [("large", {"weight": torch.zeros(1_000_000)})], META, {})
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert lacks_room(failure.value)

@@ -39,7 +39,7 @@ def test_default_interval_grows_with_the_model_unless_the_journal_fails(
     run = make_run()
     run.state.num_owned_parameters = int(num_parameters)
     run.save()
-    run.saver.has_unjournaled_merge = True
+    run.journal.lacks_buffers = True
     assert (run.saver.is_due(59), run.saver.is_due(60)) == (False, True)
     run.save()
     assert (run.saver.is_due(pause_seconds - 1), run.saver.is_due(pause_seconds)) == (False, True)

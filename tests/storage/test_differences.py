@@ -26,7 +26,7 @@ def new_state(wire_format):
 
 def merged(directory, *wire_formats):
     """Return a state after merges with a journal file each, its published value at each step, and the entries."""
-    owner = FragmentOwner(new_state(wire_formats[0]), Journal(directory, tape=None))
+    owner = FragmentOwner(new_state(wire_formats[0]), Journal(directory))
     state, generator = owner.state, torch.Generator().manual_seed(0)
     values, entries = [state.published[0].clone()], []
     for step in range(1, NUM_MERGES + 1):

@@ -12,9 +12,9 @@ from made_up_run import FRAGMENT_PARAMETERS, NUM_FRAGMENTS, MadeUpRun
 from test_tape import FullDisk
 
 from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.storage.files import NotWrittenError, lacks_room
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import save_run
-from hf_diloco.storage.tape import read_tape
 
 pytestmark = pytest.mark.fast
 
@@ -113,23 +113,18 @@ def test_no_merges_are_lost_if_latest_checkpoint_is_corrupt(make_run: MakeRun) -
     assert state.versions == run.state.versions
 
 
-def test_merges_continue_on_a_full_disk(make_run: MakeRun) -> None:
+def test_journal_continues_after_a_failed_write(make_run: MakeRun) -> None:
     run = make_run()
     run.save()
     run.merge(2)
     (path,) = run.directory.journal.iterdir()
     size = path.stat().st_size
-    with FullDisk(100_000):
-        assert run.journal.append(torch.zeros(200_000, dtype=torch.uint8)) is None
+    with FullDisk(100_000), pytest.raises(NotWrittenError, match="File too large") as failure:
+        run.journal.append(torch.zeros(200_000, dtype=torch.uint8))
+    assert lacks_room(failure.value)
     assert path.stat().st_size == size, "others may need the room"
     run.merge(2)
-    assert run.successor()[1:] == (2, 2)
-    run.save()
-    run.merge(3)
-    assert run.successor()[1:] == (3, 0)
-    (warning,) = [line["text"] for line in read_tape(run.directory.tape) if line["kind"] == "warning"]
-    assert "the journal in" in warning
-    assert "File too large" in warning
+    assert run.successor()[1:] == (4, 0)
 
 
 def test_small_journal_triggers_no_checkpoint(make_run: MakeRun) -> None:

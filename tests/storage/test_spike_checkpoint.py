@@ -60,17 +60,18 @@ def test_checkpoint_gives_way_if_the_next_one_would_not_fit(run, watch, monkeypa
     assert has_warned(run) is (kept_step is None)
 
 
-def test_checkpoint_gives_way_to_a_blocked_tape(run, watch, monkeypatch):
+@pytest.mark.parametrize(("code", "free_bytes"), [(errno.ENOSPC, 0), (errno.EDQUOT, 10**12)])
+def test_checkpoint_gives_way_to_a_blocked_tape(run, watch, monkeypatch, code, free_bytes):
     kept_at_attempt = []
 
     def append(line, *, durable, append=run.tape._append):
         kept_at_attempt.append(3 in all_checkpoints(run.directory))
         if len(kept_at_attempt) == 1:
-            raise OSError(errno.ENOSPC, "No space left on device")
+            raise OSError(code, "no room")
         append(line, durable=durable)
 
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
-    monkeypatch.setattr(tape, "_RETRY_SECONDS", 0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free_bytes))
+    monkeypatch.setattr(tape, "RETRY_SECONDS", 0)
     monkeypatch.setattr(run.tape, "_append", append)
     run.tape.on_full_disk = watch.make_room
     run.merge(1)

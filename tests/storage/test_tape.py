@@ -66,7 +66,7 @@ class FullDisk:
 
 
 def test_writer_waits_for_disk_space(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("hf_diloco.storage.tape._RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("hf_diloco.storage.tape.RETRY_SECONDS", 0.01)
     tape = Tape(tmp_path / "tape.jsonl")
     tape.write("start", time=1.0)
     writer = threading.Thread(target=lambda: tape.write("round", durable=True, text="x" * 200))

@@ -70,7 +70,7 @@ def test_single_shard_merges_replay_on_four_shards(tmp_path, monkeypatch):
         state = GlobalState(initial.run_spec.layout, initial.run_spec.config, owned=fragments_of(shard_index, 4, 8))
         for index in state.owned:
             state.load_fragment(index, initial.fragment(index))
-        owners.append(FragmentOwner(state, Journal(tmp_path, tape=None)))
+        owners.append(FragmentOwner(state, Journal(tmp_path)))
     merges = [event for event in read_events(world.directory.tape) if isinstance(event, events.Round)]
     assert len(merges) >= 8
     for merge in merges:

@@ -47,6 +47,13 @@ class JournalEntry(Struct, frozen=True):
     num_bytes: int
 
 
+class WriteFailure(Struct, frozen=True):
+    """Describes why a shard could not write to its disk."""
+
+    text: str
+    lacks_room: bool
+
+
 class _Message(Struct, frozen=True, tag=True):
     pass
 
@@ -197,6 +204,12 @@ class Merged(_Message, frozen=True):
     update_size: float | None = None
 
 
+class JournalState(_Message, frozen=True):
+    """Reports that a shard cannot write a merge to its journal and keeps trying, or that it has caught up."""
+
+    failure: WriteFailure | None
+
+
 class Commit(_Message, frozen=True):
     """Notifies a shard that a fragment's last merge is on the event tape and may now be checkpointed."""
 
@@ -234,6 +247,7 @@ class Saved(_Message, frozen=True):
     """Reports the fragment versions in a shard's new checkpoint. ``fragments`` is empty if saving failed."""
 
     fragments: dict[int, FragmentInfo]
+    failure: WriteFailure | None = None
 
 
 class DiskSpace(_Message, frozen=True):
@@ -263,7 +277,7 @@ class Warn(_Message, frozen=True):
 
 MergeCommand = AddUpdate | DropUpdate | Discard | Merge | Commit
 _StartUp = Register | Admit | Reject | Assign | Loaded | ReplayJournal | Restored | Serve | Dismiss
-_Merging = MergeCommand | Route | UpdateArrived | Merged | Publish | Published
+_Merging = MergeCommand | Route | UpdateArrived | Merged | JournalState | Publish | Published
 ShardMessage = _StartUp | _Merging | Save | Saved | DiskSpace | FetchChunk | Chunk | Warn
 
 _DECODER: msgspec.json.Decoder[ShardMessage] = msgspec.json.Decoder(ShardMessage)

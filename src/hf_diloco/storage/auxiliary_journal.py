@@ -10,6 +10,7 @@ from torch import Tensor
 
 from hf_diloco.core.packing import pack_tensors, unpack_tensors
 from hf_diloco.storage import events
+from hf_diloco.storage.files import NotWrittenError
 from hf_diloco.storage.journal import Journal, read_entry
 from hf_diloco.storage.tape import Tape
 
@@ -17,7 +18,13 @@ from hf_diloco.storage.tape import Tape
 def write_auxiliary(journal: Journal, tape: Tape, values: Mapping[str, Tensor], outer_step: int) -> None:
     """Append new values to the journal. If that cannot be written, only the next checkpoint stores them."""
     payload = pack_tensors(values)
-    if place := journal.append(payload):
+    try:
+        place = journal.append(payload)
+    except NotWrittenError as error:
+        if not journal.lacks_buffers:
+            tape.warn(f"{error} Until the next checkpoint, the model's newest buffers are only in memory.")
+        journal.lacks_buffers = True
+    else:
         tape.record(events.State(outer_step=outer_step, journal=place, num_bytes=len(payload), digest=_digest(payload)))
 
 

@@ -11,6 +11,7 @@ Each checkpoint is a directory with a name such as ``step-00000123`` and the fol
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
@@ -266,25 +267,32 @@ def check_plain_name(name: str) -> None:
 
 
 def replace_directory(temporary: Path, target: Path) -> None:
-    """Sync ``temporary`` to disk and rename it to ``target``. If an ``OSError`` occurs, ``target`` is unchanged.
+    """Sync ``temporary`` to disk and rename it to ``target``. After an ``OSError``, this can be repeated.
 
     An existing ``target`` is moved aside first. If the process crashes between the two renames, both directories
-    remain on disk under hidden names.
+    remain on disk under hidden names. If ``target`` is a symbolic link, only the link is replaced.
     """
     for path in [*temporary.rglob("*"), temporary]:
         flush(path)
     old = target.with_name(f".{target.name}.old.{os.getpid()}")
-    if target.exists():
+    if os.path.lexists(target):
+        _remove(old)  # left by an attempt whose last sync has failed
         target.rename(old)
     try:
         temporary.rename(target)
     except OSError:
-        if old.exists():
+        if os.path.lexists(old):
             old.rename(target)
         raise
     flush(target.parent)
-    if old.exists():
-        shutil.rmtree(old)
+    _remove(old)
+
+
+def _remove(path: Path) -> None:
+    """Delete what can be deleted of a directory, without following a link."""
+    with contextlib.suppress(OSError):
+        path.unlink()
+    shutil.rmtree(path, ignore_errors=True)
 
 
 def _remove_leftovers(directory: Path) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from functools import partial
@@ -12,9 +14,35 @@ from pathlib import Path
 
 from hf_diloco.errors import DiLoCoError
 
+RETRY_SECONDS = 1.0  # between two attempts at a write that the syncer cannot do without
+# A full disk, a used-up quota, and a limit on the size of a process's files.
+_LACK_OF_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+# `SafetensorError` and `shutil.Error` have the number of the underlying error only in their text.
+_QUOTED_ERRNO = re.compile(r"(?:\(os error|\[Errno) (\d+)")
+
 
 class NotWrittenError(DiLoCoError):
-    """A checkpoint or a model could not be written, usually for lack of room. A later attempt may succeed."""
+    """A journal entry, a checkpoint or a model could not be written. :func:`lacks_room` tells if waiting may help."""
+
+
+class NoRoomOnShardError(NotWrittenError):
+    """Another syncer shard has reported that its disk lacks room."""
+
+
+def error_number(error: BaseException | None) -> int | None:
+    """Return the ``errno`` of the system call that has caused an error, if any."""
+    if error is None:
+        return None
+    if isinstance(error, OSError) and error.errno is not None:
+        return error.errno
+    if not isinstance(error, DiLoCoError) and (quoted := _QUOTED_ERRNO.search(str(error))):
+        return int(quoted[1])
+    return error_number(error.__cause__)
+
+
+def lacks_room(error: BaseException) -> bool:
+    """Return whether a write has failed only because its disk has no room."""
+    return isinstance(error, NoRoomOnShardError) or error_number(error) in _LACK_OF_ROOM
 
 
 def flush(path: Path) -> None:

@@ -12,6 +12,7 @@ The journal restores neither the outer momentum nor the rounding error of the la
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -19,7 +20,7 @@ from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,61 +30,54 @@ from hf_diloco.core.memory import new_buffer
 from hf_diloco.protocol.shard_messages import FragmentInfo, JournalEntry
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import checkpoints_by_step, step_name
-from hf_diloco.storage.files import flush
+from hf_diloco.storage.files import NotWrittenError, flush
 from hf_diloco.storage.global_model.state import GlobalState
 
 Place = tuple[str, int]  # file name and offset
 _OVERLAP_FROM_BYTES = 1 << 20  # smaller writes finish before the event loop's next poll
 
 
-class Warns(Protocol):
-    """Protocol for objects that can report warnings to the user. Implemented by the event tape, for example."""
-
-    def warn(self, text: str) -> None:
-        """Report one warning."""
-
-
 class Written(NamedTuple):
     """The result of :meth:`Journal.submit`."""
 
-    place: Place | None  # None if the disk is full
+    place: Place
     background_seconds: float = 0.0
 
 
 class Journal:
     """Appends the parameter difference of each merge to a write-ahead log. Not thread-safe.
 
-    If ``overlap`` is set, :meth:`submit` writes large differences in the background so that the next merge can start.
+    Entries follow the checkpoint at ``outer_step`` until :meth:`begin` is called. If ``overlap`` is set, :meth:`submit`
+    writes large differences in the background so that the next merge can start.
     """
 
-    def __init__(self, directory: Path, tape: Warns, *, overlap: bool = False) -> None:
+    def __init__(self, directory: Path, outer_step: int = 0, *, overlap: bool = False) -> None:
         self._directory = directory
-        self._tape = tape
         self._background = ThreadPoolExecutor(1, "hf-diloco journal") if overlap else None
         self._writing = threading.Lock()
-        self._path: Path | None = None  # None after a failed write: merges are not durable until the next `begin`
+        self._path = directory / step_name(outer_step)
+        self._created: Path | None = None  # the last file whose name was synced to disk
         self.size_bytes = 0  # written since `begin`
+        self.lacks_buffers = False  # An entry of auxiliary state has failed, so only the next checkpoint stores it.
 
     def begin(self, outer_step: int) -> None:
         """Start a new journal file for merges that follow the checkpoint at ``outer_step``."""
         self._path = self._directory / step_name(outer_step)
         self.size_bytes = 0
-        try:
-            self._directory.mkdir(exist_ok=True)
-            self._path.touch()  # keeps what an earlier syncer wrote
-            flush(self._directory)
-        except OSError as error:
-            self._path = None
-            self.warn(error)
+        self.lacks_buffers = False
+        with contextlib.suppress(OSError):  # The first write tries again.
+            self._create(self._path)
 
     def submit(self, difference: Tensor) -> Future[Written]:
-        """Write a parameter difference, asynchronously if it is large. Call :meth:`retry` if the future fails."""
-        if self._background is None or self._path is None or difference.numel() < _OVERLAP_FROM_BYTES:
-            written: Future[Written] = Future()
+        """Write a parameter difference, asynchronously if it is large. The future may fail like :meth:`append`."""
+        if self._background is not None and difference.numel() >= _OVERLAP_FROM_BYTES:
+            return self._background.submit(self._write_timed, self._path, difference)
+        written: Future[Written] = Future()
+        try:
             written.set_result(Written(self.append(difference)))
-            return written
-        self.size_bytes += difference.numel()
-        return self._background.submit(self._write_timed, self._path, difference)
+        except NotWrittenError as error:
+            written.set_exception(error)
+        return written
 
     def read(self, place: Place, num_bytes: int) -> Tensor | None:
         """Read a parameter difference from the journal. Return ``None`` if its file was deleted."""
@@ -94,53 +88,49 @@ class Journal:
         if self._background is not None:
             self._background.shutdown()
 
-    def append(self, difference: Tensor) -> Place | None:
-        """Write and sync a parameter difference, and return its location or ``None`` if the disk is full."""
-        if self._path is None:
-            return None
-        self.size_bytes += difference.numel()
-        try:
-            return self._write(self._path, difference)
-        except OSError as error:
-            return self.retry(difference, error)
+    def append(self, difference: Tensor) -> Place:
+        """Write and sync a parameter difference, and return its location. Raise ``NotWrittenError`` if that fails."""
+        return self._write(self._path, difference)
 
-    def retry(self, difference: Tensor, error: BaseException) -> Place | None:
-        """Retry a failed write once. If it fails again, journaling is disabled until the next :meth:`begin` call."""
-        if self._path is None:
-            return None
-        self.warn(error)  # blocks until there is space if the tape is on the same full disk
-        try:
-            return self._write(self._path, difference)
-        except OSError:
-            self._path = None
-            return None
+    def _create(self, path: Path) -> None:
+        self._directory.mkdir(exist_ok=True)
+        path.touch()  # keeps what an earlier syncer wrote
+        flush(self._directory)
+        self._created = path
 
     def _write_timed(self, path: Path, difference: Tensor) -> Written:
         started_at = time.monotonic()
         return Written(self._write(path, difference), time.monotonic() - started_at)
 
     def _write(self, path: Path, difference: Tensor) -> Place:
-        with self._writing, path.open("ab", buffering=0) as file:
-            first_byte = file.seek(0, os.SEEK_END)
-            try:
-                content = difference.numpy().data
-                while content:
-                    content = content[file.write(content) :]
-                os.fdatasync(file.fileno())
-            except OSError:
-                file.truncate(first_byte)  # free the space for the tape
-                raise
+        try:
+            with self._writing:
+                if path != self._created:
+                    self._create(path)
+                first_byte = _append_synced(path, difference)
+                self.size_bytes += difference.numel()
+        except OSError as error:
+            self._created = None
+            remedy = ""
+            if isinstance(error, FileNotFoundError):
+                remedy = " The run directory was moved or deleted. Put it back or, to start over, restart the syncer."
+            raise NotWrittenError(f"The journal in {self._directory} could not be written: {error}.{remedy}") from error
         return path.name, first_byte
 
-    def warn(self, error: BaseException) -> None:
-        """Warn the user that the journal could not be written."""
-        remedy = "Free disk space."
-        if isinstance(error, FileNotFoundError):
-            remedy = "The run directory was moved or deleted. Put it back or, to start over, restart the syncer."
-        self._tape.warn(
-            f"Cannot write the journal in {self._directory}: {error}. Merging continues, but new merges are lost if "
-            f"the syncer fails before its next checkpoint. {remedy}"
-        )
+
+def _append_synced(path: Path, difference: Tensor) -> int:
+    """Append to a file and return the offset. After a failure, the file is as it was."""
+    with path.open("ab", buffering=0) as file:
+        first_byte = file.seek(0, os.SEEK_END)
+        try:
+            content = difference.numpy().data
+            while content:
+                content = content[file.write(content) :]
+            os.fdatasync(file.fileno())
+        except OSError:
+            file.truncate(first_byte)  # This frees the space for the tape, and drops pages that may never be synced.
+            raise
+    return first_byte
 
 
 def journal_entry(merge: events.Round) -> JournalEntry:

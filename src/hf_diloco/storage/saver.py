@@ -73,8 +73,6 @@ class Saver:
         self.is_evaluated = False  # the last checkpoint that was started
         self.due_at = time.monotonic() + run_spec.config.checkpoint_every_seconds
         self._earliest_due_at = self.due_at
-        # A shard could not write its journal, so only the next checkpoint makes a merge durable.
-        self.has_unjournaled_merge = False
         self._max_journal_bytes = self._choose_max_journal_bytes()
 
     @property
@@ -96,7 +94,7 @@ class Saver:
         max_bytes = self._max_journal_bytes if shards_have_room else short_bytes
         return (
             now >= self.due_at
-            or (self.has_unjournaled_merge and now >= self._earliest_due_at)
+            or (self._journal.lacks_buffers and now >= self._earliest_due_at)
             or self._has_passed_save_every()
             or self._journal.size_bytes > max_bytes
         )
@@ -119,7 +117,6 @@ class Saver:
         self._last_step = facts.outer_step
         self._began_at = time.monotonic()
         self.is_evaluated = bool(facts.written_for)
-        self.has_unjournaled_merge = False
         self._journal.begin(facts.outer_step)
         self._thread = threading.Thread(
             target=self._work, args=(facts, remote, is_hourly), name="hf-diloco checkpoint", daemon=True

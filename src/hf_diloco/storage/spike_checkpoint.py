@@ -6,6 +6,7 @@ deletes any. No disk space is reserved for them, so they are the first to go whe
 
 from __future__ import annotations
 
+import errno
 import logging
 import shutil
 from collections.abc import Collection, Sequence
@@ -15,7 +16,7 @@ import msgspec
 
 from hf_diloco.protocol.syncer.faults.loss_spikes import Spike
 from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint
-from hf_diloco.storage.files import link_tree, write_whole
+from hf_diloco.storage.files import error_number, link_tree, write_whole
 from hf_diloco.storage.rollback import all_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 
@@ -70,11 +71,15 @@ def keep_before_spikes(directory: RunDirectory, outer_steps: Collection[int]) ->
                 logger.warning("[syncer] %s, from before the loss spiked, cannot be kept: %s", source, error)
 
 
-def give_way_on_full_disk(directory: RunDirectory) -> str | None:
-    """Delete a kept checkpoint if the disk has no room for another of its size, and return a warning if so."""
+def give_way_on_full_disk(directory: RunDirectory, error: Exception | None = None) -> str | None:
+    """Delete a kept checkpoint if the disk has no room for another of its size, and return a warning if so.
+
+    Pass the ``error`` of a write that has failed, because the free space of a disk does not reflect a user's quota.
+    """
+    is_over_quota = error_number(error) == errno.EDQUOT
     # The older checkpoint undoes both spikes, so it goes last.
     for step, path in sorted(checkpoints_by_step(directory.before_spike).items(), reverse=True):
-        if _takes_needed_space(path) and delete_checkpoint(path):
+        if _takes_needed_space(path, is_over_quota=is_over_quota) and delete_checkpoint(path):
             return (
                 f"The disk of {directory.path} is almost full, so the checkpoint of step {step:,}, from before the "
                 "loss spiked, was deleted. Free disk space."
@@ -82,10 +87,10 @@ def give_way_on_full_disk(directory: RunDirectory) -> str | None:
     return None
 
 
-def _takes_needed_space(checkpoint: Path) -> bool:
+def _takes_needed_space(checkpoint: Path, *, is_over_quota: bool) -> bool:
     try:
         files = [file.stat() for file in checkpoint.rglob("*.safetensors")]
-        free_bytes = shutil.disk_usage(checkpoint).free
+        free_bytes = 0 if is_over_quota else shutil.disk_usage(checkpoint).free
     except OSError:
         return False
     # Deleting a file frees nothing while another checkpoint links to it.

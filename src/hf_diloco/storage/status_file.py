@@ -26,6 +26,7 @@ from hf_diloco.systems import is_linux
 NAME = "status.json"
 NO_SYNCER, SILENT = "no syncer", "silent"  # set by the reader: the syncer has died, or has not written recently
 OVER = ("finished", "stopped")  # states after which the status no longer changes
+DISK_WAIT = "disk"  # the reason of a wait for a write on any syncer shard
 _LIVE_VALUES = ("ends_in_seconds", "bytes_received_per_second", "bytes_sent_per_second", "tokens_per_second")
 _OMITTED_IF_NONE = ("learners_needed", "learners_here", "host", "pid", "time", "written_at")
 
@@ -115,7 +116,7 @@ class WaitStatus(Struct, kw_only=True):
     """One thing that the run waits for. ``max_seconds`` is the time until its deadline, if it has one."""
 
     learner_id: int | None = None
-    reason: str = ""  # the value of a `WaitReason`
+    reason: str = ""  # the value of a `WaitReason`, or `DISK_WAIT`
     lasted_seconds: float = 0.0
     max_seconds: float | None = None
 
@@ -261,6 +262,9 @@ class Status(Struct, kw_only=True):
     stalled_because: str | None = None  # the cause and the remedy, in the state "silent"
     waits: list[WaitStatus] = field(default_factory=list)
     wait_notes: list[str] = field(default_factory=list)  # These describe the long waits, with their remedies.
+    unsaved: list[str] = field(
+        default_factory=list
+    )  # These say why the syncer ended without a write, and what is lost.
     automatic_settings: list[str] = field(default_factory=list)  # those that follow the links
     step_seconds: Annotated[float | None, _help("Duration of a step on the learner that sets the pace.")] = None
     merges_damped: Annotated[int, _help("Merges of updates that were trained at a damped learning rate.")] = 0
@@ -271,6 +275,11 @@ class Status(Struct, kw_only=True):
     def is_local(self) -> bool:
         """Whether the status was written on this machine."""
         return is_linux() and self.host == os.uname().nodename
+
+    @property
+    def waits_for_disk(self) -> bool:
+        """Whether the merges, the last checkpoint or the export wait for the disk of a syncer shard."""
+        return any(wait.reason == DISK_WAIT for wait in self.waits)
 
     @property
     def is_behind(self) -> bool:

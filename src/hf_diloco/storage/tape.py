@@ -21,12 +21,11 @@ from msgspec import UNSET, UnsetType
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.storage import tape_parts
 from hf_diloco.storage.events import TAPE_FORMAT, Event, Line, Warned, from_line, to_line
-from hf_diloco.storage.files import flush
+from hf_diloco.storage.files import RETRY_SECONDS, flush
 from hf_diloco.storage.tape_parts import whole_bytes
 
 logger = logging.getLogger(__name__)
 
-_RETRY_SECONDS = 1.0
 _LOG_EVERY_SECONDS = 30.0
 _OPENING_KINDS = ("start", "layout", "values")
 
@@ -36,7 +35,7 @@ class Tape:
 
     Args:
         path: The file to create or append to. An incomplete last line is removed.
-        stopping: An event that, when set, makes writes fail instead of waiting for free disk space.
+        stopping: An event that is set once the syncer stops.
         least_bytes: The offset recorded in the checkpoint being resumed. A tape that ends earlier (for example, one
             copied during a run) continues at this offset, because recovery reads events from there.
 
@@ -44,12 +43,14 @@ class Tape:
         DiLoCoError: If the file cannot be opened.
     """
 
-    # This deletes files that the run can do without. It must not write to the tape.
-    on_full_disk: Callable[[], None] | None = None
+    # This takes the error of a write, and deletes files that the run can do without. It must not write to the tape.
+    on_full_disk: Callable[[Exception], None] | None = None
 
     def __init__(self, path: Path, stopping: threading.Event | None = None, *, least_bytes: int = 0) -> None:
         self._path = path
         self.stopping = stopping or threading.Event()
+        # Every wait for a disk asks this whether it must end.
+        self.gives_up: Callable[[], bool] = self.stopping.is_set
         self._closing = threading.Event()
         self._compressor = ThreadPoolExecutor(1, "hf-diloco tape")
         self._opening: dict[str, dict[str, Any]] = {}  # the latest event of each kind in _OPENING_KINDS
@@ -107,7 +108,7 @@ class Tape:
     def record(self, event: Event, *, durable: bool = False) -> None:
         """Append an event to the tape. If ``durable`` is set, sync it to disk before returning.
 
-        Blocks on a full disk until space is freed or the syncer stops, because merges must be logged before being sent.
+        Blocks until the disk takes it or ``gives_up`` returns True, because merges must be logged before being sent.
         """
         self.write(**to_line(event), durable=durable)
 
@@ -123,23 +124,23 @@ class Tape:
                     self._opening[kind] = values
                 return
             except OSError as error:
-                if self.stopping.is_set():
+                if self.gives_up():
                     raise DiLoCoError(f"The event tape {self._path} cannot be written: {error}") from error
                 if time.monotonic() - logged_at >= _LOG_EVERY_SECONDS:
                     logged_at = time.monotonic()
                     logger.error(
                         "[syncer] The event tape %s cannot be written: %s. Training continues, but merges are paused "
-                        "until you free disk space.",
+                        "until you free disk space or repair the disk.",
                         self._path,
                         error,
                     )
-                self.make_room()
-                self.stopping.wait(_RETRY_SECONDS)
+                self.make_room(error)
+                time.sleep(RETRY_SECONDS)
 
-    def make_room(self) -> None:
-        """Try to free disk space after a failed write that blocks the syncer."""
+    def make_room(self, error: Exception) -> None:
+        """Try to free disk space after a failed write."""
         if self.on_full_disk is not None:
-            self.on_full_disk()
+            self.on_full_disk(error)
 
     def flush(self) -> None:
         """Sync the recorded events to disk, if possible. Unlike :meth:`record`, this does not wait for free space."""

@@ -44,6 +44,7 @@ from hf_diloco.syncer.data.distribution import Distribution
 from hf_diloco.syncer.data.overlap import OverlapCheck
 from hf_diloco.syncer.history.checkpointing import Checkpointer
 from hf_diloco.syncer.history.history_check import checkpoint_warning, refusal_of_checkpoint, refusal_of_running
+from hf_diloco.syncer.history.pending_writes import PendingWrites, Write
 from hf_diloco.syncer.history.recipe_position import stored_recipe
 from hf_diloco.syncer.history.recovery import recover
 from hf_diloco.syncer.history.resumption import Resumption
@@ -114,16 +115,25 @@ class RunCoordinator:
         self._tape = tape
         self._directory = run_directory
         self._lost_until = 0  # step of the last merge that could not be restored
-        journal = journal or Journal(run_directory.journal, tape, overlap=True)
+        journal = journal or Journal(run_directory.journal, saved.checkpoint.outer_step if saved else 0, overlap=True)
+        self.writes = PendingWrites(tape)
         sync_every = run_spec.config.sync_every
         self._updates = Updates(
-            self.state, links, tape, journal, self.ledger, sync_every, lambda: self.outer_step, self._shards.command
+            self.state,
+            links,
+            tape,
+            journal,
+            self.ledger,
+            sync_every,
+            lambda: self.outer_step,
+            self._shards.command,
+            is_paused=lambda: self.writes.pauses_merges,
         )
         self._auxiliary = AuxiliaryService(
             self.initial_model, links, tape, journal, self.ledger, self.ancestry, sync_every, lambda: self.outer_step
         )
         self._actions: deque[Action] = deque()
-        self._arrivals: deque[sm.UpdateArrived] = deque()  # They outlast a pause for the disk.
+        self._arrivals: deque[sm.UpdateArrived] = deque()  # They outlast a wait for the shards.
         earlier = saved.checkpoint.path if saved is not None else None
         saver = Saver(run_directory, run_spec, self.state, self.initial_model, journal, earlier)
         self.checkpointer = Checkpointer(
@@ -135,6 +145,7 @@ class RunCoordinator:
             mirror,
             spikes=self.health.spikes,
             catalog=self.catalog,
+            pending=self.writes,
             wait=self._wait,
         )
         recovered = None
@@ -520,6 +531,7 @@ class RunCoordinator:
         """Process pending shard reports. Call this after every event and at :meth:`wake_at`."""
         self._poll_base_fetch()
         self._take_reports()
+        self._updates.start_merges()
         self._perform(())
         self.evaluations.final.begin_if_settled()
         if self.evictions.poll(time.monotonic()):
@@ -551,6 +563,7 @@ class RunCoordinator:
                     self._arrivals = deque(one for one in self._arrivals if one.update.fragment_index not in lost)
                     self._updates.abandon(lost)
                     self._actions.extend(self.rounds.shard_lost(lost, time.monotonic()))
+        self.writes.update(Write.JOURNAL, self._updates.owner.journal_error or self._shards.journal_error)
 
     def _on_committed(self, merges: Iterable[events.Round]) -> None:
         for merge in merges:
@@ -558,7 +571,6 @@ class RunCoordinator:
             self.ledger.formats.add(merge)
             self.ledger.damping.add(merge)
             self._count_work()
-            self.checkpointer.record_merge(merge)
             if merge.participants:
                 self.health.record_merge(
                     merge, self.view.members, time.monotonic(), self.view.is_awaited, self.data.mixture_of
@@ -691,10 +703,17 @@ class RunCoordinator:
         )
 
     def save(self) -> None:
-        """Write a full-model checkpoint before shutdown, and set :attr:`saved` on success."""
+        """Write a full-model checkpoint before shutdown, and set :attr:`saved` on success.
+
+        Raises:
+            AbandonedWriteError: A disk does not take it, and waiting cannot help or is no longer allowed.
+        """
         if self.saved or not self.initial_model.complete:
             return
-        self._wait(lambda: not self._updates.is_merging)
+        self._updates.cancel_unstarted()
+        self._wait(lambda: not self._updates.is_merging or (Write.JOURNAL in self.writes and self._tape.gives_up()))
+        if self._updates.is_merging:  # The parameters in memory contain a merge that no learner has seen.
+            raise self.writes.abandon()
         if (remote := self.checkpointer.collect()) is None:
             return
         if self.view.phase is RunPhase.SAVING:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import threading
@@ -39,6 +40,7 @@ from hf_diloco.syncer.export.model_card import add_evaluation, script_facts
 from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
+from hf_diloco.syncer.history.pending_writes import AbandonedWriteError, Write
 from hf_diloco.syncer.history.resumption import Resumption
 from hf_diloco.syncer.learners.admission import JoinedRun, check_learner, epochs_mismatch, num_fragments_error
 from hf_diloco.syncer.phase import Phase
@@ -146,6 +148,7 @@ class Syncer:
         saved = self._resumption.saved
         least_bytes = saved.facts.tape_bytes if saved is not None else 0
         self._tape = Tape(self._directory.tape, self._stopping, least_bytes=least_bytes)
+        self._tape.gives_up = self._gives_up
         self._run_date = self._tape.run_date
         self._shards = RemoteShards(self.config, self._links, self._directory, self._tape)
         self._pump = EventPump(self._links, self._shards, self._refresh_status)
@@ -203,12 +206,32 @@ class Syncer:
             self._finish_mirror(has_ended=has_ended or self._has_final_model())
             if self.phase is Phase.RUNNING and not has_ended:
                 self._run.state.copies.flush()
+        except AbandonedWriteError:
+            self._end_unsaved()
+            raise
         finally:
             self._exporter.shutdown()
             if self.phase is Phase.RUNNING:
                 self._run.close()
             self._links.close(drain_seconds=_CLOSE_DRAIN_SECONDS)
             self._tape.close()
+
+    def _gives_up(self) -> bool:
+        """Return whether a wait for a disk must end, after a signal or at the deadline of `hf-diloco stop`."""
+        return self._num_stops > 0 or self._suspension.is_overdue(time.monotonic())
+
+    def _end_unsaved(self) -> None:
+        """Record the stop of a syncer that has given up a write. The learners still get a final model that is saved."""
+        if self._has_final_model():
+            self._serve(self._is_over)
+        self._stopping.set()
+        self._write_status()
+        with contextlib.suppress(DiLoCoError):  # The tape is on the same disk.
+            self._record_finish(has_ended=False)
+
+    def _wait_for_disk(self, is_done: Callable[[], bool]) -> None:
+        self._serve(is_done)
+        self._pump.wait(is_done)  # after `hf-diloco stop`, which ends the serving but not this wait
 
     def _await_final_evaluation(self) -> None:
         """Wait for the loss of the exported model, unless a signal has stopped the syncer, and add it to the card."""
@@ -235,7 +258,7 @@ class Syncer:
         if amendments.apply(self._run.outer_step):
             self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
             amend = partial(amend_latest, self._directory, self._run.initial_model)
-            self._run.checkpointer.retry_until_written(amend, self._serve, "The export waits")
+            self._run.writes.retry(Write.EXPORT, amend, self._wait_for_disk)
             self._export()
             self.mirror.request_model_upload()
             amendments.confirm()
@@ -320,7 +343,7 @@ class Syncer:
             wait([export])
             return export.result()
 
-        notice = self._run.checkpointer.retry_until_written(write, self._serve, "The export waits")
+        notice = self._run.writes.retry(Write.EXPORT, write, self._wait_for_disk)
         self._run_clock.stop(time.monotonic(), is_outage=is_outage)
         if notice:
             self._tape.warn(notice)

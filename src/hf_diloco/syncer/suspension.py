@@ -28,24 +28,34 @@ class Suspension:
         self._read_at = -math.inf
         self._seconds: float | None = None
         self._deadline = math.inf
+        self._is_passed_on = True
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether a request has run out of time. Unlike :meth:`poll`, this may be called in any wait."""
+        self._read(now)
+        return now >= self._deadline
 
     def poll(self, run: RunCoordinator | None, tape: Tape, now: float) -> bool:
         """Pass a new request on to the learners, and return whether the syncer should stop now."""
-        if now >= self._read_at + _READ_EVERY_SECONDS:
-            self._read(run, now)
+        self._read(now)
         if self._seconds is None:
             return False
         if run is None:
             return True
+        if not self._is_passed_on:
+            self._is_passed_on = True
+            run.suspend(self._deadline)
         awaited = _awaited_learners(run, now)
         if now < self._deadline:
-            is_settled = not awaited and not run.evaluations.final.awaits_model
+            is_settled = not awaited and not run.evaluations.final.awaits_model and not run.writes.pauses_merges
             return is_settled and run.view.phase in (RunPhase.TRAINING, RunPhase.FINISHED)
         if awaited:
             tape.warn(f"The run stops without learners {awaited}, which have not left in {self._seconds:g} s.", awaited)
         return True
 
-    def _read(self, run: RunCoordinator | None, now: float) -> None:
+    def _read(self, now: float) -> None:
+        if now < self._read_at + _READ_EVERY_SECONDS:
+            return
         self._read_at = now
         seconds = self._request.read()
         if seconds is None or seconds == self._seconds:
@@ -53,8 +63,7 @@ class Suspension:
         logger.warning("[syncer] Stopping the run. The learners have %g s to merge their steps.", seconds)
         self._seconds = seconds
         self._deadline = now + seconds
-        if run is not None:
-            run.suspend(self._deadline)
+        self._is_passed_on = False
 
 
 def _awaited_learners(run: RunCoordinator, now: float) -> list[int]:

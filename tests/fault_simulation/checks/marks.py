@@ -309,9 +309,9 @@ class _FinishedRun:
             trained[step.pid] += len(step.examples)
         expect(tokens.pending <= rounding, f"losses: tokens are pending after the end: {tokens}")
         expect(sum(tokens) <= trained.total() + rounding, f"losses: {trained.total()} were trained, not {tokens}")
-        if applies(Check.NO_LOST_MERGE, not run.has_had("cut_power", "fill_disk")):
+        if applies(Check.NO_LOST_MERGE, not run.has_had("cut_power")):
             num_lost = sum(event.merges_lost for event in self._tape if isinstance(event, events.Recovered))
-            expect(not num_lost, f"losses: {num_lost} merges were lost, although no disk has failed")
+            expect(not num_lost, f"losses: {num_lost} merges were lost, although the power has not failed")
 
         # A process that is killed cannot report its last steps, but one that receives the final model can.
         rows = {row.learner_id: row for row in self._status.learners}
@@ -420,6 +420,8 @@ class _FinishedRun:
             f"coverage: the model has {len(whole)} examples with repeats: {coverage}",
         )
         if applies(Check.EPOCHS, num_epochs is not None and not self._was_ended_by_its_users()):
+            if scenario.has_second_corpus:  # The run lets each site choose the epochs of its own corpus.
+                num_epochs = min([num_epochs, *self._run.refused_epochs])
             num_missing = num_epochs * (scenario.num_examples // (2 if is_second else 1)) - at_most
             num_missing -= self._num_excused_examples(coverage)
             expect(num_missing <= coverage.num_skipped, f"early end: {num_missing} examples are missing: {coverage}")

@@ -21,8 +21,7 @@ def test_events_before_a_checkpoint_are_flushed_first(tmp_path, monkeypatch):
     tape.record(events.Layout(num_fragments=3))
     facts = MagicMock(return_value=Facts(1, 0, True, [], [], 0, 0, tape.size_bytes))
     shards, state, mirror = MagicMock(), MagicMock(), MagicMock()
-    Checkpointer(
-        saver, shards, state, tape, facts, mirror, spikes=MagicMock(), catalog=MagicMock(), wait=MagicMock()
-    ).begin()
+    others = {name: MagicMock() for name in ("spikes", "catalog", "pending", "wait")}
+    Checkpointer(saver, shards, state, tape, facts, mirror, **others).begin()
     tape.close()
     assert flushed_before_save == [tape.size_bytes]

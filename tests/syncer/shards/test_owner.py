@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 
 import pytest
 import torch
-from support.children import DEADLINE_SECONDS
+from support.children import DEADLINE_SECONDS, wait_until
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.codec import encode
@@ -15,6 +16,7 @@ from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.storage import journal
+from hf_diloco.storage.files import NotWrittenError, lacks_room
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.syncer.shards import owner as owner_module
 
@@ -26,7 +28,7 @@ FIRST, SECOND = ms.Version(1, 0), ms.Version(1, 1)
 @pytest.fixture
 def owner(tmp_path):
     state = GlobalState(FragmentLayout.build({"a": (8,), "b": (8,)}, 2), SyncerConfig())
-    owner = owner_module.FragmentOwner(state, journal.Journal(tmp_path, tape=None, overlap=True))
+    owner = owner_module.FragmentOwner(state, journal.Journal(tmp_path, overlap=True))
     owner.journal.begin(0)
     yield owner
     owner.close()
@@ -94,24 +96,25 @@ def test_evicted_delta_is_read_from_journal_or_replaced_by_full_fragment(owner, 
     assert torch.equal(payload.view(torch.float32), owner.state.published[0])
 
 
-@pytest.mark.parametrize("num_failures", [0, 1, 2])
-def test_failed_background_write_is_retried_once(owner, monkeypatch, num_failures):
-    errors = [OSError("No space left on device")] * num_failures
-    warnings = []
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+@pytest.mark.parametrize("overlap_from_bytes", [0, 1 << 20])
+def test_merge_is_reported_only_after_a_failed_sync_is_repeated(owner, monkeypatch, code, overlap_from_bytes):
+    is_repaired = threading.Event()
 
     def sync(_file):
-        if errors:
-            raise errors.pop()
+        if not is_repaired.is_set():
+            raise OSError(code, "the sync has failed")
 
-    monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", 0)
+    monkeypatch.setattr(owner_module, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(journal, "_OVERLAP_FROM_BYTES", overlap_from_bytes)
     monkeypatch.setattr(journal.os, "fdatasync", sync)
-    monkeypatch.setattr(owner.journal, "warn", warnings.append)
     merge(owner, 0)
-    owner.journal.close()
-    (report,) = owner.poll()
-    assert len(warnings) == min(num_failures, 1)
-    if num_failures == 2:
-        assert report.place is None
-    else:
-        assert report.place[1] == 0
-        assert torch.equal(owner.journal.read(report.place, report.num_bytes), owner.state.payload(0, full=False)[0])
+    wait_until(lambda: owner.poll() or owner.journal_error, "the failure")
+    assert lacks_room(owner.journal_error) == (code == errno.ENOSPC)
+    assert owner.poll() == []
+    with pytest.raises(NotWrittenError, match="cancelled during a merge of fragment 0"):
+        owner.state.save_fragment(0)
+    is_repaired.set()
+    (report,) = wait_until(owner.poll, "the merge")
+    assert (owner.journal_error, report.place[1]) == (None, 0)
+    assert torch.equal(owner.journal.read(report.place, report.num_bytes), owner.state.payload(0, full=False)[0])

@@ -17,13 +17,14 @@ from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.syncer.monitoring.result import better_model_lines, saved_loss_line, selection_lines
 
 _POLL_SECONDS = 0.5
+_DISK_PATIENCE_SECONDS = 10.0  # The status is slow to show that the operator has just made room.
 _FIRST_FORMAT_WITH_STOP = 5
 
 
 def stop(
     run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="The syncer's run directory.")],
     timeout_seconds: Annotated[
-        float, typer.Option(metavar="SECONDS", min=0, help="How long the syncer waits for the learners' last steps.")
+        float, typer.Option(metavar="SECONDS", min=0, help="How long to wait for the last steps and for disk space.")
     ] = 1800.0,
 ) -> None:
     """Stop a run on all machines, so that it can be resumed without losing a step.
@@ -31,7 +32,8 @@ def stop(
     Each learner completes its step, waits until it is merged, saves a checkpoint and exits. The syncer then saves the
     global model and exits. To resume the run, repeat the commands that started it.
 
-    The command waits for the syncer. Its exit code is 1 if a connected learner's steps were not all merged.
+    The command waits for the syncer. Its exit code is 1 if a connected learner's steps were not all merged, or if
+    a disk of the syncer had no room to save the run.
     """
     if not math.isfinite(timeout_seconds):
         raise ConfigError(f"--timeout-seconds must be a finite number, not {timeout_seconds}.")
@@ -45,9 +47,12 @@ def stop(
     status = directory.load_status()
     if status.state not in OVER:
         raise DiLoCoError(
-            f"The syncer of {directory.path} has died, so its learners may still be training. Start it again, and "
-            "repeat this command once they have reconnected."
+            f"The syncer of {directory.path} has died, or could not write to its disk, so its learners may still be "
+            "training. Start it again, and repeat this command once they have reconnected."
         )
+    if status.unsaved:
+        _report_learners(before, status)
+        raise DiLoCoError(f"The run is stopped, but it was not saved completely. {' '.join(status.unsaved)}")
     other_models = [*better_model_lines(status, directory.path), *selection_lines(status, directory.model)]
     for line in filter(None, [saved_loss_line(status), *other_models]):
         typer.echo(line)
@@ -65,14 +70,33 @@ def _stop_syncer(directory: RunDirectory, timeout_seconds: float) -> None:
             "This run's syncer is from an earlier release. Stop each learner with Ctrl-C or SIGTERM, and then the "
             "syncer."
         )
+    if timeout_seconds:
+        _require_merges(directory, min(timeout_seconds, _DISK_PATIENCE_SECONDS))
     typer.echo(f"Waiting up to {timeout_seconds:g} s for the learners' last steps, and then for the syncer to save...")
     request = StopRequest(directory.path)
     request.write(timeout_seconds)
+    has_named_disk = False
     while directory.is_in_use():
         if request.read() is None:  # a syncer that was still starting has discarded it
             request.write(timeout_seconds)
+        if not has_named_disk and (status := directory.load_status()).waits_for_disk:
+            has_named_disk = True
+            typer.echo("\n".join([*status.wait_notes, "To stop without waiting, use --timeout-seconds 0."]))
         time.sleep(_POLL_SECONDS)
     request.clear()
+
+
+def _require_merges(directory: RunDirectory, patience_seconds: float) -> None:
+    """Refuse to interrupt the learners while their steps cannot be merged, because a request cannot be taken back."""
+    deadline = time.monotonic() + patience_seconds
+    while (status := directory.load_status()).waits_for_disk and status.state == "training":
+        if time.monotonic() >= deadline:
+            raise DiLoCoError(
+                f"The run was not stopped, because its last steps cannot be merged. {' '.join(status.wait_notes)} Make "
+                "room and repeat this command. To replace the disk, stop only the syncer, with Ctrl-C or SIGTERM: no "
+                "merge is lost, and the learners keep training. To stop everything now, pass --timeout-seconds 0."
+            )
+        time.sleep(_POLL_SECONDS)
 
 
 def _report_learners(before: Status, after: Status) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.storage.files import NotWrittenError
 
 
 class FragmentGate:
@@ -17,6 +18,7 @@ class FragmentGate:
         self._uncommitted: set[int] = set()
         self._reading: set[int] = set()
         self._is_closed = False
+        self._journal_error: Exception | None = None
 
     def begin_merge(self, fragment_index: int) -> bool:
         """Try to lock a fragment for a merge. Return ``False`` without blocking if it is being checkpointed."""
@@ -32,6 +34,15 @@ class FragmentGate:
             self._uncommitted.discard(fragment_index)
             self._changed.notify_all()
 
+    def stall(self, journal_error: Exception | None) -> None:
+        """Signal why merges cannot be committed for now, or that they can again.
+
+        A checkpoint that waits for one then fails, because its partial files may take the room that the journal needs.
+        """
+        with self._changed:
+            self._journal_error = journal_error
+            self._changed.notify_all()
+
     def close(self) -> None:
         """Signal that no more merges will be committed, and wake up any waiting threads."""
         with self._changed:
@@ -40,13 +51,18 @@ class FragmentGate:
 
     @contextmanager
     def reading(self, fragment_index: int) -> Iterator[None]:
-        """Lock a fragment for reading once its pending merge is committed. Raise if :meth:`close` is called first."""
+        """Lock a fragment for reading once its pending merge is committed. Raise if that cannot happen now."""
         try:
             with self._changed:
                 self._reading.add(fragment_index)  # before waiting, or back-to-back merges could starve the reader
-                self._changed.wait_for(lambda: fragment_index not in self._uncommitted or self._is_closed)
+                self._changed.wait_for(
+                    lambda: fragment_index not in self._uncommitted or self._is_closed or self._journal_error
+                )
                 if fragment_index in self._uncommitted:
-                    raise DiLoCoError(f"The checkpoint was cancelled during a merge of fragment {fragment_index}.")
+                    text = f"The checkpoint was cancelled during a merge of fragment {fragment_index}."
+                    if self._journal_error is not None:
+                        raise NotWrittenError(f"{text} {self._journal_error}") from self._journal_error
+                    raise DiLoCoError(text)
             yield
         finally:
             with self._changed:

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -18,24 +17,19 @@ from hf_diloco.storage import events
 from hf_diloco.storage.catalog.catalog import Catalog
 from hf_diloco.storage.checkpoint import checkpoints_by_step, load_tensors
 from hf_diloco.storage.evaluated import keep_evaluated, stored_in
-from hf_diloco.storage.files import NotWrittenError
+from hf_diloco.storage.files import RETRY_SECONDS, NotWrittenError, lacks_room
 from hf_diloco.storage.fragment_files import RemoteFragment, fragment_path
 from hf_diloco.storage.global_model.published import PublishedTensors
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.mirror.background import Mirror
-from hf_diloco.storage.rollback import has_all_fragments
 from hf_diloco.storage.saved_run import Facts
 from hf_diloco.storage.saver import Saver
 from hf_diloco.storage.tape import Tape
+from hf_diloco.syncer.history.pending_writes import PendingWrites, Wait, Write
 from hf_diloco.syncer.history.spike_watch import SpikeWatch
 from hf_diloco.syncer.shards.remote import RemoteShards
 
 _POLL_SECONDS = 0.05  # for the thread that writes a checkpoint
-_COLLECT_RETRY_SECONDS = 10.0
-_DISK_RETRY_SECONDS = 1.0
-
-_Result = TypeVar("_Result")
-Wait = Callable[[Callable[[], bool]], None]  # keeps the status current until a condition holds
 
 
 class Checkpointer:
@@ -55,9 +49,10 @@ class Checkpointer:
         *,
         spikes: SpikeWatch,
         catalog: Catalog,
+        pending: PendingWrites,
         wait: Wait,
     ) -> None:
-        self.disk_notes: list[str] = []  # These tell the status why the run waits for its disk.
+        self._pending = pending
         self._spikes = spikes
         self._catalog = catalog
         self._wait = wait
@@ -70,6 +65,8 @@ class Checkpointer:
         self._coverage: tuple[Coverage, ...] = ()  # of the checkpoint in progress
         self._mirror = mirror
         self._is_for_mirror = False  # the checkpoint in progress
+        self._began_at = 0.0  # of the latest checkpoint
+        self._retry_at = -math.inf  # for an evaluated model
 
     @property
     def _is_busy(self) -> bool:
@@ -79,10 +76,11 @@ class Checkpointer:
         """Return the time at which :meth:`poll` or :meth:`begin_if_due` should next be called."""
         if self._is_busy:
             return now + _POLL_SECONDS
-        return self._saver.due_at if may_begin else math.inf
+        return self._saver.due_at if may_begin and not self._pending.pauses_merges else math.inf
 
     def begin(self, *, is_for_mirror: bool = False) -> None:
         """Start a background checkpoint. One for the mirror or for an evaluation gets all shards' fragments."""
+        self._began_at = time.monotonic()
         facts = self._flushed_facts()
         self._coverage = facts.coverage
         self._is_for_mirror = is_for_mirror
@@ -104,8 +102,12 @@ class Checkpointer:
         self._poll_spikes(now)
         if not self._shards.all_serving:
             self._catalog.postpone()
+        if self._pending.pauses_merges:
+            if Write.JOURNAL not in self._pending and now >= self._retry_at:
+                self.begin()
+            return
         is_for_mirror = self._shards.all_serving and self._mirror.reserve(now)
-        is_evaluated = self._is_wanted and now >= self._saver.next_evaluated_at
+        is_evaluated = self._is_wanted and now >= max(self._saver.next_evaluated_at, self._retry_at)
         if is_for_mirror or is_evaluated or self._saver.is_due(now, shards_have_room=self._shards.all_have_room):
             self.begin(is_for_mirror=is_for_mirror)
 
@@ -120,52 +122,27 @@ class Checkpointer:
             self._mirror.request_upload()
         self._saver.spike_steps = self._spikes.kept_steps
 
-    def record_merge(self, merge: events.Round) -> None:
-        """Bring the next checkpoint forward if a merge is in no journal."""
-        if merge.journal is None:
-            self._saver.has_unjournaled_merge = True
-
     def poll(self) -> bool:
         """Return whether a background checkpoint has completed.
 
-        If it has failed, pause the run while the catalog needs one, and otherwise raise ``DiLoCoError``.
+        If it lacked room, pause the merges while the catalog needs one. Raise ``DiLoCoError`` for other failures.
         """
         try:
-            return self._take_result()
-        except NotWrittenError:
-            if not self._is_wanted:
-                raise
-        self.retry_until_written(self._write_wanted, self._wait, "To keep an evaluated model, merges are paused")
-        return True
-
-    def _write_wanted(self) -> None:
-        self._wait(lambda: not self._shards.is_saving)
-        if self._is_wanted:  # A missing shard must not hold up the others.
-            self.begin()
-            self._wait(self._take_result)
-
-    def retry_until_written(self, write: Callable[[], _Result], wait: Wait, consequence: str) -> _Result:
-        """Repeat a write until it succeeds. Raise its ``NotWrittenError`` only if the syncer is stopped."""
-        try:
-            while True:
-                began_at = time.monotonic()
-                try:
-                    return write()
-                except NotWrittenError as error:
-                    self._tape.make_room()
-                    if self._tape.stopping.is_set():
-                        raise
-                    note = f"{consequence} until there is room on the disk, or the syncer is stopped. {error}"
-                if not self.disk_notes:
-                    self._tape.warn(note)
-                self.disk_notes = [note]
-                self._pause(wait, max(_DISK_RETRY_SECONDS, time.monotonic() - began_at))
-        finally:
-            self.disk_notes = []
-
-    def _pause(self, wait: Wait, seconds: float) -> None:
-        until = time.monotonic() + seconds
-        wait(lambda: self._tape.stopping.is_set() or time.monotonic() >= until)
+            has_completed = self._take_result()
+        except NotWrittenError as error:
+            now = time.monotonic()
+            self._retry_at = now + max(RETRY_SECONDS, now - self._began_at)
+            if self._is_wanted and lacks_room(error):
+                self._pending.update(Write.EVALUATED, error)
+                return False
+            self._pending.update(Write.EVALUATED, None)
+            self._tape.make_room(error)
+            if self._is_wanted:
+                self._catalog.postpone()
+            raise
+        if has_completed or not self._is_wanted:  # A missing shard must not hold up the others.
+            self._pending.update(Write.EVALUATED, None)
+        return has_completed
 
     def _take_result(self) -> bool:
         try:
@@ -176,8 +153,8 @@ class Checkpointer:
         if path is None:
             return False
         self._record(path, self._coverage, durable=False)
-        if self._saver.is_evaluated and self._is_wanted and not has_all_fragments(path):
-            raise NotWrittenError(f"A syncer shard could not write or deliver its part of {path}.")
+        if self._saver.is_evaluated and self._is_wanted and (error := self._shards.save_error):
+            raise error
         if self._is_for_mirror:
             self._mirror.upload(path)
         return True
@@ -185,33 +162,35 @@ class Checkpointer:
     def collect(self) -> dict[int, RemoteFragment] | None:
         """Wait for the background checkpoint to finish, then download the fragments of the other shards.
 
-        Must not be called during a merge. Returns ``None`` if the syncer is stopped before it has all fragments.
+        Must not be called during a merge. Returns ``None`` if the syncer is stopped while a shard is missing.
+
+        Raises:
+            AbandonedWriteError: A shard cannot write its fragments, or they cannot be stored here.
         """
-        wait, shards = self._wait, self._shards
-        stopping = self._tape.stopping
-        retry_at = 0.0
-        wait(lambda: not shards.is_saving)
+        shards = self._shards
+        self._wait(lambda: not shards.is_saving)
         with contextlib.suppress(DiLoCoError):  # the next checkpoint supersedes it
             shards.checkpoint = self._saver.result(wait=True) or shards.checkpoint
         self._poll_spikes(time.monotonic())
+        return self._pending.retry(Write.CHECKPOINT, self._collect_from_shards, self._wait)
 
-        def may_try() -> bool:
-            return stopping.is_set() or (shards.all_serving and time.monotonic() >= retry_at)
-
+    def _collect_from_shards(self) -> dict[int, RemoteFragment] | None:
+        shards, tape = self._shards, self._tape
         while True:
-            wait(may_try)
-            if shards.all_serving:
-                collected = shards.save(self._state, self._facts(), collect=True, spike_steps=self._saver.spike_steps)
-                wait(collected.done)
-                if all(fragment.path for fragment in collected.result().values()):
-                    return collected.result()
-            if stopping.is_set():
-                self._tape.warn(
-                    "No model was exported, because not every syncer shard could deliver its fragments. All merges "
-                    "are on disk: resume the run with the same --syncer-shards."
+            self._wait(lambda: shards.all_serving or tape.stopping.is_set() or tape.gives_up())
+            if not shards.all_serving:
+                tape.warn(
+                    "No model was exported, because a syncer shard is missing. All published merges are on disk: "
+                    "resume the run with the same --syncer-shards."
                 )
+                self._pending.update(Write.EVALUATED, None)
                 return None
-            retry_at = time.monotonic() + _COLLECT_RETRY_SECONDS
+            collected = shards.save(self._state, self._facts(), collect=True, spike_steps=self._saver.spike_steps)
+            self._wait(collected.done)
+            if all(fragment.path for fragment in collected.result().values()):
+                return collected.result()
+            if shards.save_error is not None:
+                raise shards.save_error
 
     def latest_step(self) -> int:
         """Return the step of the latest checkpoint, or 0 if there is none."""
@@ -222,9 +201,8 @@ class Checkpointer:
         """Write a full-model checkpoint synchronously, using the remote fragments from :meth:`collect`."""
         self._catalog.end_checkpoint(stored_in(self._directory))
         facts = self._flushed_facts(is_last=True)
-        path = self.retry_until_written(
-            lambda: self._saver.write_now(facts, lambda: remote), self._wait, "The run cannot end"
-        )
+        path = self._pending.retry(Write.CHECKPOINT, lambda: self._saver.write_now(facts, lambda: remote), self._wait)
+        self._pending.update(Write.EVALUATED, None)
         self._record(path, facts.coverage, durable=True)
         self._catalog.close()
         self.delete_released()  # The export of the model needs room too.

@@ -105,9 +105,9 @@ class SpikeWatch:
             undoable[1:] = [_Lasting(record, RecoveryDetector(record.spike))]
         self._follow(undoable)
 
-    def make_room(self) -> None:
+    def make_room(self, error: Exception | None = None) -> None:
         """Give up a checkpoint if the disk is full. The tape may be blocked, so :meth:`poll` records the warning."""
-        self._disk_warning = give_way_on_full_disk(self._directory) or self._disk_warning
+        self._disk_warning = give_way_on_full_disk(self._directory, error) or self._disk_warning
 
     def _step_before(self, spike: Spike) -> int | None:
         # The cause may be a sync interval older than its effect on the losses.

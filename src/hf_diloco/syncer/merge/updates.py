@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -106,7 +107,8 @@ def refusal_event(learner_id: int, update: ms.Update, verdict: Verdict) -> event
 class Updates:
     """Tracks the updates of all open rounds and sends merge commands to the shard that owns each fragment.
 
-    ``send_remote`` is called with a fragment index and a command if the fragment belongs to another shard.
+    ``send_remote`` is called with a fragment index and a command if the fragment belongs to another shard. No merge
+    starts while ``is_paused`` returns True.
     """
 
     def __init__(
@@ -119,6 +121,7 @@ class Updates:
         sync_every: int,
         outer_step: Callable[[], int],
         send_remote: Callable[[int, sm.MergeCommand], None] | None = None,
+        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._state = state
         self._links = links
@@ -126,12 +129,14 @@ class Updates:
         self._ledger = ledger
         self._outer_step = outer_step
         self._send_remote = send_remote
+        self._is_paused = is_paused
         self.owner = FragmentOwner(state, journal)  # shard 0
         self.detector = FaultDetector(state.layout.num_fragments, sync_every)
         self._quiet_until: dict[int, float] = {}  # by learner
         self._arrived: sm.UpdateArrived | None = None  # the update that is being handled
         self._collected: dict[ms.RoundId, _Collected] = {}
         self._merging: dict[ms.RoundId, MergeRound] = {}
+        self._unstarted: deque[sm.Merge] = deque()  # These merges wait for the end of a pause.
         self._has_damped = False
         self._logged_obstacles: set[DampingObstacle] = set()
 
@@ -243,8 +248,19 @@ class Updates:
             action.rebase,
             action.damping,
         )
-        self._command(index, command)
+        self._unstarted.append(command)
+        self.start_merges()
         return self.poll()
+
+    def start_merges(self) -> None:
+        """Start the merges that are due, unless the run is paused."""
+        while self._unstarted and not self._is_paused():
+            command = self._unstarted.popleft()
+            self._command(command.fragment_index, command)
+
+    def cancel_unstarted(self) -> None:
+        """Give up the merges that a pause has held back, because the syncer stops. Their learners keep the steps."""
+        self.abandon([command.fragment_index for command in self._unstarted])
 
     def _log_damping(self, action: MergeRound) -> None:
         """Say when damping first begins, and when each obstacle first prevents it."""
@@ -296,6 +312,7 @@ class Updates:
     def abandon(self, fragment_indices: Sequence[int]) -> None:
         """Stop waiting for merges on a failed shard."""
         self._merging = {key: one for key, one in self._merging.items() if one.fragment_index not in fragment_indices}
+        self._unstarted = deque(one for one in self._unstarted if one.round in self._merging)
 
     def discard(self, round_id: ms.RoundId) -> None:
         """Discard a round that closed without a merge."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -18,6 +19,7 @@ from hf_diloco.core.memory import MERGE_CACHE_BYTES
 from hf_diloco.errors import MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
+from hf_diloco.storage.files import RETRY_SECONDS, NotWrittenError
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import Journal, Written
 from hf_diloco.syncer.merge.merging import CheckedUpdate, MergeExecutor
@@ -47,11 +49,17 @@ class _Syncing(NamedTuple):
 
 
 class FragmentOwner:
-    """Executes the coordinator's merge commands for the fragments of one shard. Not thread-safe."""
+    """Executes the coordinator's merge commands for the fragments of one shard. Not thread-safe.
+
+    A merge is reported only once it is in the journal. Until then, :meth:`poll` repeats the write, and
+    ``journal_error`` says why the last attempt has failed.
+    """
 
     def __init__(self, state: GlobalState, journal: Journal) -> None:
         self.state = state
         self.journal = journal
+        self.journal_error: NotWrittenError | None = None
+        self._retry_at = math.inf
         self._tickets = itertools.count()
         self._held: dict[int, _Held] = {}
         self._executor = MergeExecutor(state)
@@ -66,8 +74,8 @@ class FragmentOwner:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any merges are still pending, in which case :meth:`poll` must be called again."""
-        return bool(self._waiting or self._syncing)
+        """Whether a merge may complete at any moment, in which case :meth:`poll` must be called again soon."""
+        return bool(self._waiting or self._syncing) and self.journal_error is None
 
     def receive(
         self,
@@ -114,18 +122,32 @@ class FragmentOwner:
         for command in waiting:
             self._merge(command)
         reports = []
-        while self._syncing and self._syncing[0].written.done():
+        while self._syncing and self._is_oldest_written():
             report, merged_at, index, difference, written = self._syncing.popleft()
-            error = written.exception()
-            place, seconds = Written(self.journal.retry(difference, error)) if error else written.result()
-            if place is not None:
-                self.state.differences[index].stored(partial(self.journal.read, place, difference.numel()))
-                self._cached[index] = difference.numel()
+            place, seconds = written.result()
+            self.state.differences[index].stored(partial(self.journal.read, place, difference.numel()))
+            self._cached[index] = difference.numel()
             waited = time.monotonic() - merged_at
             reports.append(
                 replace(report, place=place, journal_seconds=waited, disk_seconds=report.disk_seconds + seconds)
             )
         return reports
+
+    def _is_oldest_written(self) -> bool:
+        """Return whether the oldest unreported merge is in the journal, and write it again if that is due."""
+        if time.monotonic() >= self._retry_at:
+            self._retry_at = math.inf
+            self._syncing[0] = self._syncing[0]._replace(written=self.journal.submit(self._syncing[0].difference))
+        written = self._syncing[0].written
+        if not written.done():
+            return False
+        failure = written.exception()
+        error = failure if isinstance(failure, NotWrittenError) else None
+        if error is not self.journal_error:
+            self.journal_error = error
+            self.state.gate.stall(error)
+            self._retry_at = math.inf if error is None else time.monotonic() + RETRY_SECONDS
+        return error is None
 
     def close(self) -> None:
         """Release pending update payloads and abandon uncommitted merges."""

@@ -27,6 +27,7 @@ from hf_diloco.protocol.link_meter import forwarded
 from hf_diloco.protocol.shards import FIRST_SHARD_LINK_ID, SHARD_DISCONNECTED, fragments_of, owner_of
 from hf_diloco.storage import events
 from hf_diloco.storage.checkpoint import read_meta
+from hf_diloco.storage.files import NoRoomOnShardError, NotWrittenError
 from hf_diloco.storage.fragment_files import INCOMING, RemoteFragment, fragment_path, stored_fragments
 from hf_diloco.storage.global_model.state import GlobalState
 from hf_diloco.storage.journal import journal_entry
@@ -69,6 +70,14 @@ class _Peer:
     merges: list[events.Round] = field(default_factory=list)  # from the last replay request
     download: Download | None = None
     has_room: bool = True
+    journal_error: NotWrittenError | None = None
+    save_error: NotWrittenError | None = None  # of its latest checkpoint, or of the download of that
+
+    def error_of(self, failure: sm.WriteFailure | None) -> NotWrittenError | None:
+        if failure is None:
+            return None
+        kind = NoRoomOnShardError if failure.lacks_room else NotWrittenError
+        return kind(f"Syncer shard {self.index}: {failure.text}")
 
 
 @dataclass
@@ -117,6 +126,16 @@ class RemoteShards:
     def all_have_room(self) -> bool:
         """Whether every shard's disk can hold a long journal."""
         return all(peer.has_room for peer in self._peers.values())
+
+    @property
+    def journal_error(self) -> NotWrittenError | None:
+        """Why a shard cannot write a merge to its journal, if that is so."""
+        return next((peer.journal_error for peer in self._peers.values() if peer.journal_error), None)
+
+    @property
+    def save_error(self) -> NotWrittenError | None:
+        """Why a connected shard has not written or delivered its latest checkpoint, if that is so."""
+        return next((peer.save_error for peer in self._peers.values() if peer.save_error), None)
 
     @property
     def unrestored(self) -> list[int]:
@@ -187,6 +206,8 @@ class RemoteShards:
                     self._send(peer.index, sm.DropUpdate(message.ticket))
             case sm.Merged() | sm.Published():
                 self.reports.append(message)
+            case sm.JournalState():
+                peer.journal_error = peer.error_of(message.failure)
             case sm.Saved():
                 self._on_saved(peer, message)
             case sm.DiskSpace():
@@ -203,6 +224,7 @@ class RemoteShards:
         if peer.phase == "serving":
             self.reports.append(ShardLost(peer.fragments))
         peer.phase = "disconnected"
+        peer.journal_error = None
         self._end_save(peer)
         what = SHARD_DISCONNECTED.format(index=peer.index)
         self._tape.warn(f"{what}, and its fragments wait until it is back: {reason}", lost_shard=peer.index)
@@ -388,7 +410,9 @@ class RemoteShards:
         return saving.result
 
     def _on_saved(self, peer: _Peer, saved: sm.Saved) -> None:
-        if self._saving is not None:
+        if saved.failure is not None:
+            self._end_save(peer, peer.error_of(saved.failure))
+        elif self._saving is not None:
             self._saving.fragments.update({index: RemoteFragment(info) for index, info in saved.fragments.items()})
             peer.download = Download(self.incoming, saved.fragments if self._saving.collects else ())
             self._continue_download(peer, peer.download, self._saving)
@@ -399,8 +423,9 @@ class RemoteShards:
         try:
             peer.download.take(chunk, payload)
         except OSError as error:
-            self._tape.warn(f"Cannot collect the fragments of syncer shard {peer.index}: {error}. Free disk space.")
-            self._end_save(peer)
+            failure = NotWrittenError(f"The fragments of syncer shard {peer.index} could not be stored: {error}.")
+            failure.__cause__ = error
+            self._end_save(peer, failure)
         else:
             self._continue_download(peer, peer.download, self._saving)
 
@@ -412,7 +437,10 @@ class RemoteShards:
             saving.fragments[index] = saving.fragments[index]._replace(path=path)
         self._end_save(peer)
 
-    def _end_save(self, peer: _Peer) -> None:
+    def _end_save(self, peer: _Peer, error: NotWrittenError | None = None) -> None:
+        if error is not None and peer.save_error is None:
+            self._tape.warn(str(error))
+        peer.save_error = error
         peer.download = None
         if (saving := self._saving) is not None:
             saving.pending.discard(peer.index)

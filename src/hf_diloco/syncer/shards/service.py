@@ -24,7 +24,7 @@ from hf_diloco.protocol import messages as ms
 from hf_diloco.protocol import shard_messages as sm
 from hf_diloco.protocol.link_meter import stamped
 from hf_diloco.storage.checkpoint_schedule import free_bytes_for_long_journal
-from hf_diloco.storage.files import free_bytes
+from hf_diloco.storage.files import free_bytes, lacks_room
 from hf_diloco.storage.fragment_files import fragment_path, read_fragment
 from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.global_model.state import GlobalState
@@ -53,6 +53,7 @@ class _Loaded:
     config: SyncerConfig
     is_serving: bool = False
     saving: Future[ShardCheckpoint] | None = None
+    journal_error: Exception | None = None  # the last one that was reported
 
 
 class ShardService:
@@ -123,10 +124,15 @@ class ShardService:
         """Stop the shard without losing any committed merges. Safe to call from a signal handler."""
         self._stopping.set()
 
-    def warn(self, text: str) -> None:
-        """Log a warning locally and on the coordinator's event tape."""
-        logger.warning("[shard %d] %s", self._index, text)
-        self._send(sm.Warn(text))
+    def _make_room(self, error: Exception | None = None) -> None:
+        if warning := give_way_on_full_disk(self._storage.directory, error):
+            logger.warning("[shard %d] %s", self._index, warning)
+            self._send(sm.Warn(warning))
+
+    def _on_failed_write(self, error: Exception) -> sm.WriteFailure:
+        logger.warning("[shard %d] %s", self._index, error)
+        self._make_room(error)
+        return sm.WriteFailure(str(error), lacks_room(error))
 
     def _close(self) -> None:
         self._stopping.set()
@@ -159,6 +165,8 @@ class ShardService:
             return
         for report in loaded.owner.poll():
             self._send(report)
+        if loaded.owner.journal_error is not loaded.journal_error:
+            self._report_journal(loaded)
         if loaded.saving is not None and loaded.saving.done():
             saving = loaded.saving
             loaded.saving = None
@@ -166,10 +174,19 @@ class ShardService:
             try:
                 loaded.checkpoint = saving.result()
             except (DiLoCoError, OSError) as error:
-                self.warn(str(error))
-                self._send(sm.Saved({}))
+                self._send(sm.Saved({}, self._on_failed_write(error)))
             else:
                 self._send(sm.Saved(loaded.checkpoint.fragments))
+
+    def _report_journal(self, loaded: _Loaded) -> None:
+        previous, error = loaded.journal_error, loaded.owner.journal_error
+        loaded.journal_error = error
+        if error is None:
+            self._send(sm.JournalState(None))
+        elif previous is None:
+            self._send(sm.JournalState(self._on_failed_write(error)))
+        else:
+            self._make_room(error)
 
     def _report_disk_space(self, state: GlobalState) -> None:
         needed_bytes = free_bytes_for_long_journal(state.num_owned_parameters)
@@ -237,8 +254,7 @@ class ShardService:
                 self._learners.send(learner_ids, publication, payload)
                 self._send(sm.Published(len(learner_ids) * payload.numel()))
             case sm.Save():
-                if warning := give_way_on_full_disk(self._storage.directory):
-                    self.warn(warning)
+                self._make_room()
                 if command.final:
                     state.reset_to_published()
                 loaded.owner.journal.begin(command.outer_step)
@@ -286,7 +302,7 @@ class ShardService:
         )
         for index, info in checkpoint.fragments.items():
             state.load_fragment(index, read_fragment(fragment_path(checkpoint.path, index), info))
-        journal = Journal(self._storage.directory.journal, self, overlap=True)
+        journal = Journal(self._storage.directory.journal, checkpoint.outer_step, overlap=True)
         self._loaded = _Loaded(FragmentOwner(state, journal), checkpoint, run_spec.config)
         is_current = all(info.has_value_of(assign.committed[index]) for index, info in checkpoint.fragments.items())
         self._send(sm.Loaded(None if is_current else checkpoint.tape_bytes))

@@ -60,9 +60,8 @@ def build_status(process: SyncerProcess, run: RunCoordinator | None, now: float)
         status.waits, status.wait_notes = [], []
     if run is not None and not process.is_stopping:
         status.wait_notes += run.amendments.wait_notes(now) or run.score_reports.wait_notes(now)
-        status.wait_notes += run.checkpointer.disk_notes
-        if run.checkpointer.disk_notes and status.state == "finished":  # The model is not written yet.
-            status.state = "finishing"
+    if run is not None:
+        run.writes.describe(status, now)
     status.version = hf_diloco.__version__
     status.address = process.links.address
     status.seconds = round(process.uptime_seconds, 1)
@@ -236,10 +235,6 @@ def _states_and_notes(run: RunCoordinator, now: float) -> dict[int, tuple[str, s
             learners[evaluator] = state, "evaluating the global model"
     for learner_id, note in run.view.hang_notes(now).items():
         learners[learner_id] = learners[learner_id][0], note
-    if run.checkpointer.disk_notes:  # The syncer reads no reports meanwhile, so a silent learner is not at fault.
-        for learner_id, (state, _) in learners.items():
-            if state in ("training", "idle"):
-                learners[learner_id] = "training", "its progress is unknown while the syncer waits for its disk"
     return learners
 
 

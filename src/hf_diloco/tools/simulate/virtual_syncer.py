@@ -36,6 +36,7 @@ _CHECKPOINT_POLL_SECONDS = 0.001
 class _CallbackTape(Tape):
     def __init__(self, record: Callable[..., object]) -> None:
         self.stopping = threading.Event()
+        self.gives_up = self.stopping.is_set
         self.size_bytes = 0
         self._record = record
 
@@ -49,8 +50,8 @@ class _CallbackTape(Tape):
 class _MemoryJournal(Journal):
     """Keeps the newest differences, up to ``max_bytes``."""
 
-    def __init__(self, directory: Path, tape: Tape, max_bytes: int) -> None:
-        super().__init__(directory, tape)
+    def __init__(self, directory: Path, max_bytes: int) -> None:
+        super().__init__(directory)
         self._max_bytes = max_bytes
         self._differences: dict[int, Tensor] = {}  # by offset
         self._end = 0
@@ -89,7 +90,7 @@ class VirtualSyncer(RunCoordinator):
         tape = _CallbackTape(record)
         links = GuardedLinks(links)
         pump = EventPump(links, RemoteShards(config, links, directory, tape), lambda: None)
-        journal = _MemoryJournal(directory.journal, tape, max_bytes=8 * run_spec.layout.num_parameters)
+        journal = _MemoryJournal(directory.journal, max_bytes=8 * run_spec.layout.num_parameters)
         resumption = Resumption(replace(config, total_steps=None), directory)
         super().__init__(run_spec, links, tape, directory, pump, Mirror(config, directory), resumption, journal=journal)
         self.verdicts: list[tuple[int, Verdict]] = []
