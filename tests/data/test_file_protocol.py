@@ -23,6 +23,7 @@ SIZE = sum(FILES.values())
 
 
 def make_world(files=FILES, total_steps=100, speeds=SPEEDS, **settings):
+    settings.setdefault("max_skipped_fraction", 1.0)
     world = World(sharded(files), expected_learners=len(speeds) or 1, total_steps=total_steps, **settings)
     world.files = dict(files)
     for learner_id, step_seconds in enumerate(speeds):

@@ -14,6 +14,7 @@ BATCH, SIZE = 4, 400
 
 
 def make_world(order="random", num_learners=2, size=SIZE, **settings):
+    settings.setdefault("max_skipped_fraction", 1.0)
     world = World(DataSpec("data", order, size, BATCH, num_epochs=1), expected_learners=num_learners, **settings)
     for learner_id in range(num_learners):
         world.start(learner_id, 0.25)
@@ -91,7 +92,7 @@ def test_skipped_data_stays_skipped_after_the_syncer_restarts():
 
 @pytest.mark.parametrize(("order", "bad"), [("random", 7), ("sequential", SIZE - 1)])
 def test_bad_example_is_skipped_in_later_epochs_and_on_new_machines(order, bad):
-    world = World(DataSpec("data", order, SIZE, BATCH, num_epochs=3))
+    world = World(DataSpec("data", order, SIZE, BATCH, num_epochs=3), max_skipped_fraction=1.0)
     poison(world, bad, "nan")
     world.start(0, 0.25)
     while not world.warnings:

@@ -67,17 +67,26 @@ def test_rows_that_stopped_a_run_do_not_stop_it_again():
 
 
 @pytest.mark.parametrize(
-    ("num_batches", "num_read", "stops"), [(100, 999, False), (101, 999, True), (101, 10**6, False)]
+    ("num_batches", "num_read", "size", "stops"),
+    [
+        (100, 999, 10**6, False),
+        (101, 999, 10**6, True),
+        (101, 10**6, 10**6, False),
+        (100, 999, None, False),
+        (2, 9, 200, False),
+        (3, 9, 200, True),
+        (3, 400, 200, False),
+    ],
 )
-def test_run_stops_at_a_share_of_its_batches(num_batches, num_read, stops):
+def test_run_stops_at_a_share_of_its_batches(num_batches, num_read, size, stops):
     *known, new = (Skipped("data", DataFault("load", ((at, at + 1),)), (0,)) for at in range(num_batches))
-    spec, trained = DataSpec("data", "random", 10**6, 1), SpanSet.of([(0, num_read)])
+    spec, trained = DataSpec("data", "random" if size else "stream", size, 1), SpanSet.of([(0, num_read)])
     state = DataState({"data": DatasetState(spec, trained=trained, quarantine=Quarantine(skipped=known))})
     assert bool(exceeded_limit(SyncerConfig(), state, "data", new)) == stops
 
 
-def run_with_corrupt(files, offset=0, until=25, **settings):
-    world = World(sharded(FILES), expected_learners=2, total_steps=200, **settings)
+def run_with_corrupt(files, offset=0, until=25, max_skipped_fraction=0.5):
+    world = World(sharded(FILES), expected_learners=2, total_steps=200, max_skipped_fraction=max_skipped_fraction)
     world.files, world.corrupt = FILES, dict.fromkeys(files, offset)
     for learner_id in range(2):
         world.start(learner_id, 0.25)
@@ -86,8 +95,19 @@ def run_with_corrupt(files, offset=0, until=25, **settings):
 
 
 def test_run_stops_at_a_share_of_its_files():
-    assert not run_with_corrupt("abc").refusals
-    assert "4 files cannot be read, which is 33.3%" in run_with_corrupt("abcd").refusals[0]
+    assert "1 of the stream's 12 files cannot be read" in run_with_corrupt("a", max_skipped_fraction=None).refusals[0]
+    assert not run_with_corrupt("abc", max_skipped_fraction=0.25).refusals
+    assert "4 of the stream's 12 files" in run_with_corrupt("abcd", max_skipped_fraction=0.25).refusals[0]
+
+
+def test_few_bad_rows_stop_a_run_once_its_stream_has_been_read():
+    world = World(sharded(FILES), total_steps=200)
+    world.files = FILES
+    assert report_rows(world, (0, 240, 3)) is None
+    world.start(0, 0.25)
+    world.run(until=30)
+    assert "3 of the 240 rows" in world.refusals[0]
+    assert world.data.coverage()[0].num_trained < 2 * 240
 
 
 def test_run_stops_if_a_source_has_no_readable_file():

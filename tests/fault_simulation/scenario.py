@@ -95,6 +95,7 @@ def draw_scenario(seed: int) -> Scenario:
     settings = _draw_settings(rng, step_seconds, num_learners)
     if not uses_defaults(seed):
         settings |= _draw_algorithm(rng, num_learners)
+    settings["max_skipped_fraction"] = 1.0  # These corpora are so small that any bad data would stop the run.
     if unit == "tokens":
         settings["total_tokens"] = num_steps * num_learners * BATCH_SIZE
     if seed % 7 in (1, 4):  # these learners have a larger or a smaller batch than their recipe

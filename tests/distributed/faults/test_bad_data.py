@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
 SCRIPT = Path(__file__).parents[1] / "train_poisoned.py"
 SETTINGS = {"script": SCRIPT, "num_fragments": 2, "sync_every": 4, "link_timeout_seconds": 120}
+SMALL_CORPUS = {"max_skipped_fraction": 0.05}
 
 
 def reads(run):
@@ -60,7 +61,7 @@ def test_two_ranks_resume_their_shards_and_skip_a_corrupt_file(start_run, tmp_pa
     for file in range(20):
         lines = [json.dumps({"input_ids": [30 * file + row]}) + "\n" for row in range(30)]
         (files / f"{file}.jsonl").write_text("".join(lines) if file != 7 else '{"input_ids": [1\0')
-    run = start_run(**SETTINGS)
+    run = start_run(**SETTINGS, **SMALL_CORPUS)
     assert run.start_learner(0, launcher=TWO_RANKS, files=files, die_at=12).wait() != 0
     learner = run.start_learner(0, launcher=TWO_RANKS, files=files)
     assert learner.wait() == 0, learner.tail()

@@ -1,5 +1,8 @@
 """Decides whether a run has lost too much of its data to continue.
 
+A share of what was read so far says little at the start of a run, so a few rows and batches are tolerated until the
+size of the dataset is known. The number of files is known from the start.
+
 If both limits are set, the run stops when either is exceeded. Bad rows that have stopped a run no longer count toward
 the fraction, but still count toward `max_quarantined`.
 """
@@ -8,15 +11,14 @@ from __future__ import annotations
 
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.core.spans import positions_of, size_of
+from hf_diloco.data.leases.catalog import span_of
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.data.leases.skipping import file_of
 from hf_diloco.data.leases.state import DatasetState, DataState
 
 _DEFAULT_FRACTION = 0.01
-# A share says little at the start of a run or in a small corpus, so this much may be skipped in any case.
 _NUM_TOLERATED_ROWS = 100
 _NUM_TOLERATED_BATCHES = 100
-_NUM_TOLERATED_FILES = 3
 
 
 def exceeded_limit(config: SyncerConfig, state: DataState, dataset: str, item: Skipped | None = None) -> str | None:
@@ -26,7 +28,7 @@ def exceeded_limit(config: SyncerConfig, state: DataState, dataset: str, item: S
         config: The settings of the run.
         state: The state of the ledger.
         dataset: The dataset that has new bad data.
-        item: The batch or file that is about to be skipped, or None after bad rows were counted.
+        item: The batch or file that is about to be skipped, or None to judge the rows that were counted.
     """
     data = state.datasets[dataset]
     num_items = sum(len(one.quarantine.skipped) + one.quarantine.rows.num_bad for one in state.datasets.values())
@@ -61,16 +63,22 @@ def _max_fraction(config: SyncerConfig) -> float:
 
 def _excess_rows(data: DatasetState, fraction: float) -> str | None:
     rows = data.quarantine.rows
-    if fraction < 1 and rows.num_bad - rows.num_forgiven > max(_NUM_TOLERATED_ROWS, fraction * rows.num_rows):
+    num_bad = rows.num_bad - rows.num_forgiven
+    if num_bad > fraction * rows.num_rows and (num_bad > _NUM_TOLERATED_ROWS or _is_size_known(data)):
         return f"{rows.num_bad:,} of the {rows.num_rows:,} rows read so far are bad"
     return None
 
 
 def _excess_batches(data: DatasetState, item: Skipped, fraction: float) -> str | None:
     sizes = [size_of(one.fault.spans) for one in (*data.quarantine.skipped, item) if one.is_batch]
-    num_examples = data.num_trained + sum(sizes)
-    if len(sizes) > _NUM_TOLERATED_BATCHES and sum(sizes) > fraction * num_examples:
-        return f"{sum(sizes):,} of the {num_examples:,} examples read so far are in bad batches"
+    num_bad = sum(sizes)
+    num_read = data.num_trained + num_bad
+    if len(sizes) > _NUM_TOLERATED_BATCHES and num_bad > fraction * num_read:
+        return f"{num_bad:,} of the {num_read:,} examples read so far are in bad batches"
+    # A stream or a custom sampler meets the same bad example again in each epoch.
+    num_examples = max(data.spec.epoch_size or 0, num_read)
+    if num_bad > fraction * num_examples and _is_size_known(data):
+        return f"{num_bad:,} of {num_examples:,} examples are in bad batches"
     return None
 
 
@@ -78,11 +86,18 @@ def _excess_files(data: DatasetState, item: Skipped, fraction: float) -> str | N
     assert data.catalog is not None
     components, file = data.catalog.components, file_of(data, item.fault)
     num_bad = sum(len(one.readable) for one in components) + (file.key not in components[file.component].readable)
-    share = num_bad / sum(one.num_shards for one in components)
-    names = {one.fault.names for one in (*data.quarantine.skipped, item) if one.fault.is_shard}
-    if len(names) > _NUM_TOLERATED_FILES and share > fraction:
-        return f"{len(names):,} files cannot be read, which is {share:.1%} of the stream"
+    num_files = sum(one.num_shards for one in components)
+    if num_bad > fraction * num_files:
+        return f"{num_bad:,} of the stream's {num_files:,} files cannot be read"
     return None
+
+
+def _is_size_known(data: DatasetState) -> bool:
+    """Return whether a dataset has a length, or each of its sources has been read through once."""
+    if data.catalog is None:
+        return bool(data.spec.epoch_size or data.epoch_ends)
+    starts = (span_of(number)[0] for number, one in enumerate(data.components) if data.catalog.newest in one.listed)
+    return not data.read.missing([(start, data.catalog.epoch_stop(start)) for start in starts])
 
 
 def _is_last_of_its_source(data: DatasetState, item: Skipped) -> bool:

@@ -49,7 +49,8 @@ class BadData:
         self._links = links
         self._tape = tape
         self._directory = directory
-        self._num_bad_rows: dict[str, int] = {}  # by dataset, at the last check of the limits
+        self._num_bad_rows: dict[str, int] = {}  # by dataset, at the latest report
+        self._latest_bad_rows: dict[str, str] = {}  # by dataset, if this syncer has seen one
         self._warned: set[tuple[str, tuple[str, ...]]] = set()  # topics and files; after reshard(), a file has parts
         self._listed: list[tuple[int, ...]] | None = None  # the sizes of the quarantines when the list was written
 
@@ -65,7 +66,11 @@ class BadData:
         """Act on the bad data in a report that the ledger has recorded."""
         dataset = ledger.state.readers[learner_id].dataset
         if bad_rows := [count for step in report.steps for count in step.rows if count.num_bad]:
-            self._check_rows(ledger, learner_id, dataset, bad_rows[-1])
+            self._note_rows(ledger, learner_id, dataset, bad_rows[-1])
+        # Even a report of good rows may complete the first pass, after which no share of bad ones is tolerated.
+        row = self._latest_bad_rows.get(dataset)
+        if row and (limit := exceeded_limit(self._run_spec.config, ledger.state, dataset)):
+            self._stop(ledger, limit, row, (learner_id,))
         self.skip_confirmed(ledger)
         for fault in report.faults if isinstance(report, ms.DataRequest) else ():
             is_suspect = fault.is_shard and fault.spans and not is_skipped(ledger.state.datasets[dataset], fault)
@@ -108,15 +113,14 @@ class BadData:
         except OSError as error:
             logger.warning("[syncer] %s cannot be written: %s", path, error)
 
-    def _check_rows(self, ledger: DataLedger, learner_id: int, dataset: str, latest: RowCount) -> None:
+    def _note_rows(self, ledger: DataLedger, learner_id: int, dataset: str, latest: RowCount) -> None:
         rows = ledger.state.datasets[dataset].quarantine.rows
         num_before, self._num_bad_rows[dataset] = self._num_bad_rows.get(dataset, 0), rows.num_bad
         if rows.num_bad == num_before:
             return
         row = f"a row of {latest.file} near example {latest.position % FILE_SIZE:,}: {latest.error}"
-        if limit := exceeded_limit(self._run_spec.config, ledger.state, dataset):
-            self._stop(ledger, limit, row, (learner_id,))
-        elif not num_before or len(str(rows.num_bad)) > len(str(num_before)):  # at each power of ten
+        self._latest_bad_rows[dataset] = row
+        if not num_before or len(str(rows.num_bad)) > len(str(num_before)):  # at each power of ten
             self._tape.warn(
                 f"Skipping {row} ({rows.num_bad:,} of {rows.num_rows:,} rows so far, listed in {_QUARANTINE_FILE})",
                 [learner_id],
