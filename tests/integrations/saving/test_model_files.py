@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import peft
 import pytest
 import torch
 import transformers
@@ -90,6 +91,25 @@ def test_retry_replaces_config_from_failed_attempt(run):
 
     run.train(SimpleNamespace(train=one_after_the_other))
     assert transformers.AutoConfig.from_pretrained(run.directory.model).attempt == "fixed"
+
+
+@pytest.mark.fast
+def test_replacement_with_its_own_copy_of_the_base_model_does_not_rename_it(run, tmp_path):
+    def script(name, *callbacks):
+        make_model().save_pretrained(tmp_path / name)
+        base = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / name)
+        return run.trainer(0, *callbacks, model=peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM")))
+
+    def one_after_the_other():
+        with pytest.raises(KeyError):
+            lost.train()
+        replacement.train()
+
+    run = run(expected_learners=1)
+    lost, replacement = script("base", FailsOnFirstBatch()), script("private")
+    run.train(SimpleNamespace(train=one_after_the_other))
+    assert peft.PeftConfig.from_pretrained(run.directory.model).base_model_name_or_path == str(tmp_path / "base")
+    assert not run.lines("warning")
 
 
 @pytest.mark.fast

@@ -16,6 +16,7 @@ from hf_diloco.errors import DiLoCoError, MessageError
 from hf_diloco.protocol import messages as ms
 from hf_diloco.storage.checkpoint import check_plain_name
 from hf_diloco.storage.global_model.auxiliary import AuxiliaryState
+from hf_diloco.storage.global_model.origin import with_first_origin
 from hf_diloco.storage.global_model.state import GlobalState
 
 
@@ -95,7 +96,10 @@ class InitialModel:
             check_plain_name(name)
         except DiLoCoError as error:
             raise MessageError(f"a file must have a plain name, not {name[:80]!r}") from error
-        self.files = {**self.files, name: payload.numpy().tobytes()}  # a checkpoint may be reading the old dict
+        content = payload.numpy().tobytes()
+        if self.complete and name in self.files:
+            content = with_first_origin(content, self.files[name])
+        self.files = {**self.files, name: content}  # a checkpoint may be reading the old dict
 
     def _take_fragment(self, message: ms.SupplyFragment, payload: Tensor, state: GlobalState) -> None:
         index = message.fragment_index
