@@ -12,7 +12,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from trainers import Recorder, adapter, make_model, make_trainer, mixtral, plugin
 from transformers import EarlyStoppingCallback, TrainerCallback
 
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.integrations.transformers import DiLoCoCallback
 
 pytestmark = pytest.mark.fast
@@ -317,9 +317,12 @@ def test_late_learner_uses_global_lr_schedule(run, request, tmp_path, kind, opti
     json.dumps(trainers[1].state.log_history)
 
 
-def test_moving_reference_model_causes_a_warning(run, caplog):
+def test_moving_reference_model_is_refused(run):
     run = run(expected_learners=1)
     trainer = run.trainer(0, max_steps=2)
     trainer.args.sync_ref_model = True
+    with pytest.raises(UnsupportedError, match="Set sync_ref_model=False"):
+        trainer.train()
+    trainer.args.sync_ref_model = False
     run.train(trainer)
-    assert caplog.text.count("each learner moves its own reference model") == 1
+    assert len(run.lines("join")) == 1

@@ -466,3 +466,16 @@ def test_another_checkpoint_of_the_same_shape_is_refused(hello, result):
     refusal = run.join(1, hello, awaits_stage=True)
     assert ("refused" if refusal else "reported" if run.warnings else "accepted") == result
     assert all("instead of base" in text and "another --run-dir" in text for text in [refusal, *run.warnings] if text)
+
+
+def test_files_of_a_stream_change_only_while_no_other_learner_reads_it():
+    def stream(names):
+        files = FileList("shards", ("".join(map(file_key, names)),))
+        return replace(HELLO, data=DataSpec(names, "stream", None, 4, shards=files))
+
+    run = Run(stream("abc"))
+    run.members[0] = Member(0, "a", [])
+    assert run.join(1, stream("cab")) is None
+    assert "has 1 files that learner 0 lacks" in run.join(2, stream("abd"))
+    run.members[0] = Member(0, "a", [], connection=Connection.ABSENT)
+    assert (run.join(2, stream("abd")), len(run.data.coverage())) == (None, 1)

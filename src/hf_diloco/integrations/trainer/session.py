@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ from transformers.trainer_utils import SchedulerType
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.data.partition.datasets import data_seed
 from hf_diloco.data.sources.samplers import reseed
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.integrations.shared.clipping import TrainerClipping
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks
@@ -38,8 +37,6 @@ from hf_diloco.integrations.trainer.steps import num_steps_to_skip
 from hf_diloco.integrations.trainer.unused_pass import UnusedPass
 from hf_diloco.learner.description import JoiningScript
 from hf_diloco.learner.model.parallelism import check_parallel_sizes
-
-logger = logging.getLogger(__name__)
 
 
 def separate_trackers(trainer: Trainer, learner_id: int | None) -> None:
@@ -127,11 +124,10 @@ def prepare_arguments(trainer: Trainer, plugin: DiLoCoPlugin, *, distributes: bo
 def describe_script(trainer: Trainer, objects: Mapping[str, Any]) -> JoiningScript:
     """Describe a Trainer to the run, given the ``objects`` of ``on_train_begin``."""
     args, state, saved = trainer.args, trainer.state, saved_position(trainer.state)
-    if getattr(args, "sync_ref_model", False) and args.process_index == 0:
-        logger.warning(
-            "With sync_ref_model=True, each learner moves its own reference model, which is neither shared nor saved. "
-            "A learner that restarts or joins late begins with the original one, and so trains toward a different "
-            "objective. To avoid that, set sync_ref_model=False."
+    if getattr(args, "sync_ref_model", False):
+        raise UnsupportedError(
+            "sync_ref_model=True is not supported: each learner would move its own reference model, which is neither "
+            "shared nor saved, and so train toward another objective. Set sync_ref_model=False."
         )
     return JoiningScript(
         total_steps=state.max_steps,

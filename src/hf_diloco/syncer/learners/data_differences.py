@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from hf_diloco.data.leases.declaration import OWN_DATA, declaration_hint
 from hf_diloco.data.leases.identity import describe_dataset, first_difference, is_edited_copy, position_conflict
+from hf_diloco.data.leases.matching import changes
 from hf_diloco.data.leases.state import DatasetState
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.messages import Hello
@@ -28,6 +29,8 @@ def dataset_differences(
     if known := state.datasets.get(spec.dataset):
         if conflict := position_conflict(spec, known.spec):
             yield Difference("positions", conflict)
+        elif not (hello.has_own_data or hello.held):
+            yield from _other_files(spec, known, _training_others(learner_id, members))
         return
 
     previous = state.datasets[state.readers[learner_id].dataset] if learner_id in state.readers else None
@@ -121,6 +124,21 @@ def _is_common(data: DatasetState, learner_id: int, others: list[int]) -> bool:
     # For example, the script failed on its first batch, and the user has fixed the data.
     is_given_up = not data.trained and learner_id in data.learner_ids and set(others).isdisjoint(data.learner_ids)
     return not (data.spec.is_own or data.is_closed or is_given_up)
+
+
+def _other_files(spec: DataSpec, data: DatasetState, others: list[int]) -> Iterator[Difference]:
+    """Compare the files of a stream with those that others are reading. Users change them while all are stopped."""
+    readers = [who for who in others if who in data.learner_ids]
+    if spec.shards is None or data.catalog is None or not readers:
+        return
+    num_added, num_removed, _ = changes(data.catalog, spec.shards)
+    if num_added or num_removed:
+        yield Difference(
+            "dataset",
+            f"Its training stream has {num_added:,} files that learner {readers[0]} lacks, and lacks {num_removed:,} "
+            "of that learner's, so one could train on files that the other holds out. Use the same files on every "
+            f"machine. To change them, stop all learners first. If they are meant to differ, set {OWN_DATA}=1.",
+        )
 
 
 def _edited_copies(spec: DataSpec, data: Distribution, members: Mapping[int, Member]) -> Iterator[Difference]:
