@@ -23,9 +23,13 @@ echo "$(hostname -f):$port" > "$RUN_DIR.address" # for the learners
 code=0
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" hf-diloco syncer --listen "0.0.0.0:$port" --run-dir "$RUN_DIR" \
     --expected-learners 4 "$@" || code=$?
-[ "$code" -ne 0 ] || touch "$RUN_DIR.ended" # for learners that are still queued
+# Exit code 78 means that the run has finished without the data of a site.
+if [ "$code" -eq 0 ] || [ "$code" -eq 78 ]; then
+    touch "$RUN_DIR.ended" # for learners that are still queued
+    exit "$code"
+fi
 # If the run is unfinished, requeue and resume it. Exit code 2 means invalid arguments.
-if [ "$code" -ne 0 ] && [ "$code" -ne 2 ] && [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then
+if [ "$code" -ne 2 ] && [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then
     scontrol requeue "$SLURM_JOB_ID"
 fi
 exit "$code"

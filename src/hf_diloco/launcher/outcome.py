@@ -45,6 +45,7 @@ class RunResult:
         model_is_stale: Whether the run is unfinished and `model_dir` still contains the model from an earlier launch.
         resumable: Whether the run is unfinished and has a checkpoint to resume from.
         local_saves: Paths to which the script saved a learner's local parameters instead of the global model.
+        lacks_data: Whether the run finished without some or all of a site's data.
     """
 
     finished: bool
@@ -54,11 +55,12 @@ class RunResult:
     failed_syncers: dict[int, int] = field(default_factory=dict)
     model_is_stale: bool = False
     local_saves: tuple[str, ...] = ()
+    lacks_data: bool = False
 
     @property
     def ok(self) -> bool:
-        """Whether the run finished and no learner failed."""
-        return self.finished and not self.failed_learners
+        """Whether the run finished with the data of every site, and no learner failed."""
+        return self.finished and not (self.failed_learners or self.lacks_data)
 
 
 def progress_lines(result: RunResult, status: Status, seconds: float) -> list[str]:

@@ -47,6 +47,7 @@ from hf_diloco.syncer.monitoring.formatting import shorter
 from hf_diloco.syncer.monitoring.metrics import serve
 from hf_diloco.syncer.monitoring.result import selection_lines
 from hf_diloco.syncer.monitoring.tracking import Tracking
+from hf_diloco.syncer.status.findings import lacks_data, left_out_lines
 
 if TYPE_CHECKING:
     from hf_diloco.syncer.service import Syncer
@@ -89,12 +90,14 @@ def syncer(
     stopped_exit_code: Annotated[
         int, typer.Option(metavar="CODE", min=0, max=125, help="Exit code after a graceful stop before the run's end.")
     ] = 1,
+    left_out_exit_code: Annotated[int, typer.Option(hidden=True)] = 78,  # A launcher reads the status instead.
     weights: Weights = None,
 ) -> None:
     """Start only the syncer, and print the command that adds a learner.
 
     When training ends, the syncer writes the global model to DIR/model and exits. After Ctrl-C or SIGTERM, it saves
-    the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too.
+    the current model and exits with code 1, and the learners keep training. `hf-diloco stop` stops them too. A run
+    that has finished without a site's data exits with 78.
 
     To resume after a stop or a crash, run the same command again. Running learners reconnect automatically. With
     --mirror, the command also resumes the run on another host.
@@ -156,6 +159,8 @@ def syncer(
             finished = _serve(service, config, directory, display, tracking, extend=extend)
     if not finished:
         raise typer.Exit(stopped_exit_code)
+    if lacks_data(directory.load_status()):
+        raise typer.Exit(left_out_exit_code)
 
 
 def _report_result(directory: RunDirectory, *, is_continued: bool) -> None:
@@ -183,7 +188,8 @@ def _serve(
 
     if service.has_ended and not config.linger_seconds and not extend:
         display.message(f"The run in {directory.path} has ended; its global model is in {directory.model}")
-        for line in selection_lines(directory.load_status(), directory.model):
+        final = directory.load_status()
+        for line in (*left_out_lines(final), *selection_lines(final, directory.model)):
             display.message(line)
         display.message("To train it further, pass --extend. Unless it ended early, also raise its length.")
         display.message(_NEW_RUN)

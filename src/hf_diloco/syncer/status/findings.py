@@ -26,6 +26,11 @@ def left_out_lines(status: Status) -> list[str]:
     return lines
 
 
+def lacks_data(status: Status) -> bool:
+    """Return whether a finished run has failed to train on a site's data, although no script has ended it early."""
+    return bool(left_out_lines(status)) and not status.stopped_early
+
+
 def payoff_lines(status: Status) -> list[str]:
     """Give each learner's share of the merged work, and compare the run's time with that of the fastest alone."""
     if len(status.learners) + status.departed_learners < 2 or not status.tokens.merged:

@@ -24,7 +24,7 @@
 {{- $command = append $command (print "--mirror=" .) }}
 {{- end }}
 {{- $env := list (dict "name" "HF_DILOCO_SYNCER_SECRET_FILE" "value" "/credentials/syncer-secret") }}
-{{- $job = merge $job (dict "role" "syncer" "credential" "syncer-secret" "env" $env "fatalExitCodes" (list 2)) }}
+{{- $job = merge $job (dict "role" "syncer" "credential" "syncer-secret" "env" $env "fatalExitCodes" (list 2 78)) }}
 {{- $job = set $job "command" (concat $command $network $syncer.args) }}
 {{- else }}
 {{- $command := list "hf-diloco" "shard" (printf "%s-syncer:%d" $.Release.Name $port) (printf "--index=%d" $index) }}
