@@ -208,7 +208,7 @@ def test_restarted_syncer_is_told_of_the_rollback(tmp_path, monkeypatch, capsys)
     (tmp_path / "train.py").touch()
     (RunDirectory("run").checkpoints / "step-00000007").mkdir()
     monkeypatch.setattr(Run, "_stored_settings", lambda *_: {"sync_every": 5})
-    monkeypatch.setattr(supervisor, "CLI", ["-c", "import sys; print(*sys.argv[7:])"])
+    monkeypatch.setattr(supervisor, "CLI", ["-c", "import sys; print(*sys.argv[8:])"])
     start_syncer = supervisor.Supervisor._start_syncer
 
     def start_twice(self, options):

@@ -9,8 +9,8 @@ from support.run_positions import by_epochs
 from torch import nn
 from trainers import NUM_SAMPLES, Recorder, make_trainer, plugin
 
-from hf_diloco.errors import DiLoCoWarning
-from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps
+from hf_diloco.errors import DiLoCoWarning, UnsupportedError
+from hf_diloco.integrations.shared.schedules import ScheduleFollower, follow, num_steps, warn_if_stuck
 from hf_diloco.integrations.transformers import DiLoCoCallback
 from hf_diloco.protocol.data_records import DataSpec
 from hf_diloco.protocol.schedule import Schedule
@@ -148,11 +148,14 @@ def test_deepspeed_schedulers_can_skip_steps(kind, options):
 
 
 @pytest.mark.parametrize("kind", ["reduce_lr_on_plateau", "greedy"])
-def test_metric_based_schedule_warns_once(tmp_path, scripted, kind):
-    scripted.starts_at, scripted.jumps = 3, {1: 5}
-    trainer = make_trainer(
-        tmp_path, DiLoCoCallback(plugin()), lr_scheduler_type=kind, eval_strategy="steps", eval_steps=1
-    )
-    with pytest.warns(DiLoCoWarning, match="follows this learner's own metrics"):
-        trainer.train()
-    trainer.train()  # a second warning would be an error
+def test_metric_based_schedule_is_refused(run, kind):
+    run = run()
+    with pytest.raises(UnsupportedError, match="Use a step-based schedule such as linear"):
+        run.trainer(0, lr_scheduler_type=kind, eval_strategy="steps").train()
+    run.train(run.trainer(0, lr_scheduler_type="linear"))
+    assert len(run.lines("join")) == 1
+
+
+def test_scheduler_of_an_unknown_kind_causes_a_warning():
+    with pytest.warns(DiLoCoWarning, match="follows this learner's own steps"):
+        assert warn_if_stuck(object(), stacklevel=1)

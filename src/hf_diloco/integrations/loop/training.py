@@ -31,6 +31,7 @@ from hf_diloco.integrations.shared.model_group import ModelGroup
 from hf_diloco.integrations.shared.overrides import Hooks, temporarily
 from hf_diloco.integrations.shared.saving.missed_training import MissedTraining
 from hf_diloco.integrations.shared.saving.results import Result
+from hf_diloco.integrations.shared.schedules import check_scheduler
 from hf_diloco.integrations.shared.setup.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.uncompiled import uncompiled
@@ -80,6 +81,8 @@ class AttachedTraining:
         if model is None:
             reject_loop("the model that its optimizer trains was not passed to accelerator.prepare")
         schedulers = find_schedulers(accelerator, optimizer)
+        for one in schedulers:
+            check_scheduler(one)
         scheduler = next(iter(schedulers), None)
         scheduled = inferred_length(accelerator, dataloader, schedulers)
         try:

@@ -28,7 +28,7 @@ from hf_diloco.integrations.shared.division.decision import BatchDivision, Verdi
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.model_files import ConfigFiles, model_files
 from hf_diloco.integrations.shared.saving.results import Result
-from hf_diloco.integrations.shared.schedules import ScheduleFollower, has_set_rate
+from hf_diloco.integrations.shared.schedules import ScheduleFollower, check_scheduler, has_set_rate
 from hf_diloco.integrations.shared.setup.arguments import check_optimizer, refuse_pruning
 from hf_diloco.integrations.shared.setup.joined import mark_joined
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
@@ -108,6 +108,7 @@ class Membership:
         known_loss: Verdict | None = None,
     ) -> None:
         _check_alone(plugin)
+        check_scheduler(script.scheduler)
         mark_joined()
         rename_started_run(plugin.learner_id)
         self._is_training = is_training

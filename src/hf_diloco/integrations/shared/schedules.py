@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, CyclicLR, LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from hf_diloco.core.scalars import plain
-from hf_diloco.errors import DiLoCoWarning
+from hf_diloco.errors import DiLoCoWarning, UnsupportedError
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
 
 _CLOSED_FORM = (LambdaLR, OneCycleLR, CyclicLR)  # functions of the step alone, like most of Trainer's schedules
@@ -83,14 +83,24 @@ def has_set_rate(scheduler: Any, rate: float | None) -> bool:
     return rate in scheduler._last_lr
 
 
+def check_scheduler(scheduler: Any) -> None:
+    """Raise ``UnsupportedError`` for a scheduler that follows a metric instead of the step."""
+    scheduler = unwrap(scheduler)[0]
+    # Older releases of Transformers lack GreedyLR.
+    if isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR":
+        raise UnsupportedError(
+            f"{type(scheduler).__name__} is not supported: it follows each learner's own metrics, so learners would "
+            "train at different rates. Use a step-based schedule such as linear, cosine or warmup_stable_decay."
+        )
+
+
 def warn_if_stuck(scheduler: Any, *, stacklevel: int) -> bool:
-    """Warn and return True if the scheduler cannot be synchronized because it is not step-based."""
+    """Warn and return True if the scheduler is of an unknown kind, which cannot be moved to the run's step."""
     if scheduler is None or num_steps(scheduler) is not None:
         return False
     warnings.warn(
-        f"The learning rate of {type(scheduler).__name__} follows this learner's own metrics, not the run's step, so "
-        "a learner that joins late starts at the initial rate. Use a step-based schedule such as linear, cosine or "
-        "warmup_stable_decay.",
+        f"{type(scheduler).__name__} is not a PyTorch scheduler, so it follows this learner's own steps and not the "
+        "run's. Use a scheduler such as LambdaLR.",
         DiLoCoWarning,
         stacklevel=stacklevel + 1,
     )
