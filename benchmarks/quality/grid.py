@@ -6,7 +6,7 @@
 
 Each cell compares a fleet with one machine, or with data-parallel training. The models stand for 1 B parameters, and
 every merge gets the share of a matrix that it would get at that size. A result is stored as soon as its run ends, under
-the release and the revision of the rule, so an interrupted command resumes. Choose a rule on the tuning seeds, and
+the release and its arithmetic's version, so an interrupted command resumes. Choose a rule on the tuning seeds, and
 confirm it on the fresh ones. The exit code is 1 if a cell misses its target. Needs gcc and dict-gcide.
 
 The default group of cells is "rule". runner/cells.py defines all groups, and README.md gives their costs.

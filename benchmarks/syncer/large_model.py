@@ -19,12 +19,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import replace
 from pathlib import Path
 
 from scripted_learners import ScriptedLearners
 
 from hf_diloco import SyncerConfig
+from hf_diloco.core.settings import with_given
 from hf_diloco.learner.model.shapes import trained_shapes
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import layout_of
@@ -46,7 +46,7 @@ def run_syncer(directory: Path, model: str, num_learners: int, turns: int) -> No
 def _config(model: str, num_learners: int) -> SyncerConfig:
     default = SyncerConfig(expected_learners=num_learners, min_quorum=num_learners, keep_checkpoints=1)
     # The scripted learners take one step per merge, so a small model needs a fragment for each step too.
-    return replace(default, num_fragments=max(layout_of(default, trained_shapes(model)).num_fragments, 24))
+    return with_given(default, num_fragments=max(layout_of(default, trained_shapes(model)).num_fragments, 24))
 
 
 def main() -> None:

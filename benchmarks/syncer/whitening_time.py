@@ -1,4 +1,4 @@
-"""Times a damped outer step on a Llama layer, against the arithmetic of release 0.13.0.
+"""Times a damped outer step on a Llama layer, with 8-bit products and in fp32.
 
     python benchmarks/syncer/whitening_time.py --width 2048
 
@@ -23,12 +23,9 @@ from hf_diloco.algorithm.kernels.fused import FusedArithmetic
 from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.rules.default import MIN_RATE_FACTOR
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.revisions import NEWEST_REVISION
-from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
-
-PREVIOUS_REVISION = 4
 
 
 class RecordingPool(Pool):
@@ -64,15 +61,14 @@ def llama_layer(width: int) -> FragmentLayout:
     return FragmentLayout.build(shapes | {"gate": (inner, width), "up": (inner, width), "down": (width, inner)}, 1)
 
 
-def timer(layout: FragmentLayout, pool: Pool, block_rows: int, revision: int = NEWEST_REVISION) -> Callable[[], float]:
+def timer(layout: FragmentLayout, pool: Pool, block_rows: int, *, may_quantize: bool = True) -> Callable[[], float]:
     """Return a function that takes one damped step, and returns its nanoseconds per parameter."""
-    settings = config_to_dict(SyncerConfig()) | {"revision": revision}
     # Work on one thread is timed by its CPU time, which leaves out the turns of other processes.
     clock = time.thread_time if pool.num_threads == 1 or isinstance(pool, RecordingPool) else time.perf_counter
 
     def measure() -> float:
-        state = GlobalState(layout, config_from_stored(settings))
-        state.arithmetic = FusedArithmetic(pool)
+        state = GlobalState(layout, SyncerConfig())
+        state.arithmetic = FusedArithmetic(pool, may_quantize=may_quantize)
         update = torch.randn(layout.num_parameters)
         state.set_initial(0, update)
         state.merge(0, update.clone(), Version(1, 24), {0: ""}, Shares(4))  # It allocates the momentum.
@@ -97,7 +93,7 @@ def main() -> None:
     torch.set_num_threads(1)
     timers = {
         "1 thread": timer(layout, Pool(1), width),
-        "0.13.0, 1 thread": timer(layout, Pool(1), width, PREVIOUS_REVISION),
+        "fp32, 1 thread": timer(layout, Pool(1), width, may_quantize=False),
         "2 threads": timer(layout, Pool(2), width),
         **{f"{count} threads, computed": timer(layout, RecordingPool(count), width) for count in (2, 4, 8, 16)},
         **{f"1 thread, {count} blocks": timer(layout, Pool(1), math.ceil(width / count)) for count in (2, 4)},
@@ -107,7 +103,7 @@ def main() -> None:
     fastest = {name: min(repeat[name] for repeat in repeats) for name in timers}
     for name, nanoseconds in fastest.items():
         print(f"{name}: {nanoseconds:.1f} ns per parameter, {fastest['1 thread'] / nanoseconds:.2f} times as fast")
-    print(f"One thread is {fastest['0.13.0, 1 thread'] / fastest['1 thread']:.2f} times as fast as in 0.13.0.")
+    print(f"One thread is {fastest['fp32, 1 thread'] / fastest['1 thread']:.2f} times as fast as in fp32.")
 
 
 if __name__ == "__main__":

@@ -10,11 +10,9 @@ from hf_diloco.algorithm.clipping import CombinedClipping
 pytestmark = pytest.mark.fast
 
 
-def clipped_norms(norms, num_learners, **options):
+def clipped_norms(norms, num_learners):
     clipping = CombinedClipping()
-    return [
-        min(norm, 1) * float(clipping.correction(torch.tensor(norm), 1.0, num_learners, **options)) for norm in norms
-    ]
+    return [min(norm, 1) * float(clipping.correction(torch.tensor(norm), 1.0, num_learners)) for norm in norms]
 
 
 @pytest.mark.parametrize("own_norm", [1.0, 10.0, 40.0, 1e6])
@@ -22,7 +20,6 @@ def test_gradient_gets_the_factor_of_the_mean_of_independent_gradients(own_norm)
     gradients = torch.diag(torch.tensor([own_norm, 10.0, 10.0, 10.0]))
     expected = own_norm / float(gradients.mean(0).norm())
     assert clipped_norms([10.0, 10.0, own_norm], 4)[-1] == pytest.approx(expected)
-    assert clipped_norms([10.0, 10.0, own_norm], 4, keeps_norm=False)[-1] == pytest.approx(expected)
 
 
 def test_gradient_is_not_clipped_if_the_mean_would_not_be():
@@ -51,6 +48,6 @@ def test_typical_gradient_keeps_its_length_when_learners_join_or_leave(norm, cou
     factors = []
     for count in counts:
         is_corrected = clipping.begin_step(count)
-        factor = clipping.correction(torch.tensor(norm), 1.0, count, keeps_norm=count > 1) if is_corrected else 1
+        factor = clipping.correction(torch.tensor(norm), 1.0, count) if is_corrected else 1
         factors.append(float(factor))
     assert factors == pytest.approx(factors[:1] * len(counts), rel=1e-3)

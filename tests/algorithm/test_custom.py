@@ -165,7 +165,7 @@ def test_wrong_function_is_refused(setting, function, message):
         ({"outer_optimizer": "__main__:adam"}, "a module of its own"),
         ({"outer_lr": 1.0}, "outer_lr=1.0 is part of the built-in"),
         ({"outer_momentum": 0.9}, "outer_momentum=0.9 is part of the built-in"),
-        ({"merge": "orthogonal"}, "merge='orthogonal' is part of the built-in"),
+        ({"merge": "rms"}, "merge='rms' is part of the built-in"),
     ],
 )
 def test_unusable_settings_are_refused(given, message):

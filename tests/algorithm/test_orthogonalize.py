@@ -5,7 +5,7 @@ from support.outer_steps import OuterSteps
 from hf_diloco.algorithm.codec import decode, encode
 from hf_diloco.algorithm.orthogonalize import orthogonalize_
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.settings import WIRE_FORMATS, config_from_stored
+from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
 
 pytestmark = pytest.mark.fast
 
@@ -14,13 +14,13 @@ def random(*shape):
     return torch.randn(shape, generator=torch.Generator().manual_seed(sum(shape)))
 
 
-def fragment_of(tensor, name="layer.weight"):
-    return FragmentLayout.build({name: tensor.shape}, 1).fragments[0]
+def fragment_of(tensor):
+    return FragmentLayout.build({"layer.weight": tensor.shape}, 1).fragments[0]
 
 
-def orthogonalized(tensor, name="layer.weight", wire_format="fp32"):
+def orthogonalized(tensor, wire_format="fp32", skipped=()):
     flat = tensor.flatten().clone()
-    orthogonalize_(flat, fragment_of(tensor, name), wire_format)
+    orthogonalize_(flat, fragment_of(tensor), wire_format, skipped=skipped)
     return flat.view(tensor.shape)
 
 
@@ -55,11 +55,8 @@ def test_vectors_are_unchanged(shape):
     assert torch.equal(orthogonalized(random(*shape)), random(*shape))
 
 
-@pytest.mark.parametrize(
-    "module", ["model.embed_tokens", "transformer.wte", "word_embeddings", "shared", "lm_head.modules_to_save.default"]
-)
-def test_embeddings_are_unchanged(module):
-    assert torch.equal(orthogonalized(random(50, 8), f"{module}.weight"), random(50, 8))
+def test_skipped_matrices_are_unchanged():
+    assert torch.equal(orthogonalized(random(50, 8), skipped=["layer.weight"]), random(50, 8))
 
 
 @pytest.mark.parametrize("scale", [0.0, 1e-30, 1e25])
@@ -98,39 +95,14 @@ def test_result_is_independent_of_thread_count():
 
 
 @pytest.mark.parametrize(
-    ("settings", "num_learners", "head", "is_orthogonal"),
-    [
-        ({"merge": "auto"}, 2, "lm_head", True),
-        ({"merge": "auto"}, 1, "lm_head", False),
-        ({"merge": "rda"}, 2, "lm_head", False),
-        ({"merge": "auto"}, 2, "classifier", False),
-        ({"merge": "auto"}, 2, "base_model.model.score.modules_to_save.default", False),
-        ({"merge": "orthogonal"}, 2, "classifier", True),
-    ],
+    ("merge", "num_learners", "is_changed"), [("rms", 2, True), ("rms", 1, False), ("rda", 2, False)]
 )
-def test_merge_rule_selects_orthogonalization(settings, num_learners, head, is_orthogonal):
+def test_merge_rule_selects_orthogonalization(merge, num_learners, is_changed):
     update, value = random(8, 20), torch.zeros(160)
-    layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
-    OuterSteps(value, layout, config_from_stored({"outer_boost": 0, **settings})).step(update.flatten(), num_learners)
-    assert torch.allclose(-value.view(8, 20), by_svd(update) if is_orthogonal else update, atol=1e-4)
-
-
-@pytest.mark.parametrize(
-    ("settings", "num_learners", "head", "factor"),
-    [
-        ({"merge": "auto"}, 4, "lm_head", 1.5),
-        ({"merge": "auto"}, 4, "classifier", 2),
-        ({"merge": "auto"}, 2, "classifier", 2),
-        ({"merge": "auto"}, 1, "classifier", 1),
-        ({"merge": "auto", "outer_boost": 0.5}, 2, "classifier", 1.5),
-        ({"merge": "orthogonal"}, 4, "classifier", 1.5),
-    ],
-)
-def test_auto_gives_a_classifier_an_orthogonalized_step_with_the_full_boost(settings, num_learners, head, factor):
-    update, value = random(8, 20), torch.zeros(160)
-    layout = FragmentLayout.build({"a.weight": update.shape, f"{head}.weight": update.shape}, 2)
-    OuterSteps(value, layout, config_from_stored(settings)).step(update.flatten(), num_learners)
-    assert torch.allclose(-value.view(8, 20), factor * (by_svd(update) if num_learners > 1 else update), atol=2e-4)
+    layout = FragmentLayout.build({"weight": update.shape}, 1)
+    OuterSteps(value, layout, SyncerConfig(merge=merge, outer_boost=0)).step(update.flatten().clone(), num_learners)
+    cosine = torch.cosine_similarity(-value, update.flatten(), dim=0)
+    assert (cosine < 0.999) == is_changed
 
 
 def test_blocks_whose_rows_are_mostly_zero_keep_their_norm():

@@ -4,19 +4,16 @@ import threading
 
 import pytest
 import torch
-from support.merge_scenarios import stored
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.kernels import recorded_arithmetic
 from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.matrix_shapes import typical_width
-from hf_diloco.algorithm.merged_update import MergedUpdate
-from hf_diloco.algorithm.rules.base import Context
-from hf_diloco.algorithm.rules.retired import RmsRevision3
 from hf_diloco.algorithm.threads import run_tasks
 from hf_diloco.algorithm.whitening import whiten_
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
 
@@ -97,38 +94,12 @@ def test_threads_of_a_pool_use_one_thread_each(has_run_pytorch):
         torch.set_num_threads(previous)
 
 
-def damp_vector_(delta, buffer, rate_factor, num_steps):
-    """Run the damped step of release 0.12 on a vector, which whitening leaves as it is."""
-    layout = FragmentLayout.build({"bias": delta.shape}, 1)
-    update = MergedUpdate(layout.fragments[0], delta, torch.ones_like(delta), buffer, Arithmetic())
-    context = Context(num_learners=4, num_steps=num_steps, damping=Damping(rate_factor, 64))
-    RmsRevision3(update.fragment, layout, stored(revision=3)).step(update, context)
-
-
-@pytest.mark.parametrize("earlier_length", [1e-3, 1e3])
-@pytest.mark.parametrize(("num_steps", "momentum"), [(12, 0.25), (24, 0.5), (100, 0.5)])
-def test_momentum_changes_only_the_direction(earlier_length, num_steps, momentum):
-    delta, buffer = torch.tensor([2.0, 0.0]), torch.tensor([0.0, earlier_length])
-    damp_vector_(delta, buffer, 0.75, num_steps)
-    direction = torch.tensor([1 + momentum, momentum**2])
-    assert_close(delta, 2 * direction / direction.norm())
-    assert_close(buffer, torch.tensor([2, 2 * momentum]))
-
-
-def test_zero_update_stays_zero():
-    delta, buffer = torch.zeros(4), torch.zeros(4)
-    damp_vector_(delta, buffer, 0.5, 24)
-    assert delta.tolist() == buffer.tolist() == [0] * 4
-
-
-@pytest.mark.parametrize("arithmetic", [Arithmetic.name, "fused-1"])
+@pytest.mark.parametrize("arithmetic", [Arithmetic.name, "fused-1-fp32"])
 @pytest.mark.parametrize("num_learners", [1, 4])
-@pytest.mark.parametrize(("revision", "boost", "gain"), [(3, 1, 2), (4, 0.5 ** (1 / 3), 2**1.25)])
-def test_merge_takes_its_share_of_the_whitened_step_unless_one_learner_is_left(
-    arithmetic, num_learners, revision, boost, gain
-):
+def test_merge_takes_its_share_of_the_whitened_step_unless_one_learner_is_left(arithmetic, num_learners):
+    boost, gain = 0.5 ** (1 / 3), 2**1.25
     update = skewed(64, 96)
-    state = GlobalState(FragmentLayout.build({"weight": update.shape}, 1), stored(revision))
+    state = GlobalState(FragmentLayout.build({"weight": update.shape}, 1), SyncerConfig())
     state.arithmetic = recorded_arithmetic(arithmetic)
     shares = Shares(num_learners, step_scale=0.5)
     state.merge(0, update.flatten().clone(), Version(1, 24), {0: ""}, shares, damping=Damping(0.5, 64))

@@ -46,23 +46,7 @@ FORMATS = {
     "e31f70a": 12,
     "15607a8": 13,
 }
-MERGE_RULES = {
-    "b697e99": "rda-per-tensor",
-    "2546aff": "rda",
-    "58eaa23": "auto",
-    "e0bdd8e": "auto",
-    "aed0e0f": "auto",
-    "b0a7560": "auto",
-    "ec4ff43": "balanced",
-    "d3ee530": "rms",
-    "9e787fb": "rms",
-    "c479295": "rms",
-    "d243d5c": "rms",
-    "ea3e16b": "rms",
-    "28f61b4": "rms",
-    "e31f70a": "rms",
-    "15607a8": "rms",
-}
+MERGE_RULES = dict.fromkeys(RELEASES, "rms") | {"b697e99": "rda-per-tensor", "2546aff": "rda"}
 EXPORTS = json.loads((FIXTURES / "exports.json").read_text())
 WITHOUT_JOURNAL = "b697e99"
 

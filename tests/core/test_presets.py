@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
         ({"merge": "rda"}, "rda"),
         ({"outer_lr": 1.0}, "rda"),
         ({"outer_momentum": 0.0}, "rda"),
-        ({"outer_lr": 0.5, "merge": "orthogonal"}, "orthogonal"),
+        ({"outer_lr": 0.5, "merge": "average"}, "average"),
         ({"preset": "low-bandwidth"}, "rms"),
         ({"preset": "low-bandwidth", "outer_lr": 0.5}, "rda"),
         ({"preset": "low-bandwidth", "outer_lr": 0.5, "merge": "auto", "outer_boost": 1}, "rms"),
@@ -75,11 +75,11 @@ def test_stored_run_keeps_its_preset_values(tmp_path):
     started = events.to_line(events.Values(learner_id=0, digests=[]))
     directory.tape.write_text(json.dumps({"at": 0.0, **started}) + "\n")
     resumed = config_from_dict(directory.settings_of_run(minimal_settings(SyncerConfig(preset="low-bandwidth"))))
-    assert (resumed.sync_every, resumed.wire_format, resumed.outer_boost, resumed.merge) == (100, "int4", 0, "auto")
+    assert (resumed.sync_every, resumed.wire_format, resumed.outer_boost, resumed.merge) == (100, "int4", 1, "rms")
 
 
 def test_paper_settings_have_no_boost():
-    assert SyncerConfig(preset="paper").outer_boost == SyncerConfig.paper().outer_boost == 0
+    assert SyncerConfig(preset="paper").outer_boost == 0
 
 
 def test_explicit_setting_overrides_the_preset():

@@ -7,12 +7,12 @@ from dataclasses import asdict, replace
 
 import numpy as np
 import pytest
-from support.stored_runs import RELEASES, unpack
 from transformers import HfArgumentParser
 
 from hf_diloco.core.given_settings import minimal_settings
 from hf_diloco.core.settings import (
     ACCEPT_AUTO,
+    ADAPTIVE,
     DEFAULTS,
     MAY_CHANGE,
     NOT_GIVEN,
@@ -24,9 +24,9 @@ from hf_diloco.core.settings import (
     copy_settings,
     given_settings,
     shown_default,
+    with_given,
 )
 from hf_diloco.storage.run_directory import RunDirectory
-from hf_diloco.storage.saved_run import latest_run
 from hf_diloco.syncer.monitoring.algorithm import announce_algorithm
 
 pytestmark = pytest.mark.fast
@@ -82,7 +82,7 @@ def test_explicit_default_value_is_fixed_in_every_copy(name, value):
 @pytest.mark.parametrize("name", ["wire_format", "sync_every"])
 def test_presets_copies_and_resumes_can_fix_a_setting(name, resume):
     given = {name: ADAPTED[name]}
-    configs = [replace(DEFAULT, **given), resume(DEFAULT, **given), *(SyncerConfig(preset=one) for one in PRESETS)]
+    configs = [with_given(DEFAULT, **given), resume(DEFAULT, **given), *(SyncerConfig(preset=one) for one in PRESETS)]
     assert not any(config.is_automatic(name) for config in configs)
 
 
@@ -90,42 +90,26 @@ def test_presets_copies_and_resumes_can_fix_a_setting(name, resume):
     "copy",
     [replace, deepcopy, lambda one: pickle.loads(pickle.dumps(one)), lambda one: config_from_dict(config_to_dict(one))],
 )
-def test_copy_has_an_explicit_boost_only_if_one_was_passed(copy):
+def test_copy_gives_only_the_settings_whose_value_differs(copy):
     assert given_settings(replace(copy(DEFAULT))) == {}
-    assert given_settings(replace(copy(DEFAULT), outer_boost=1.0)) == {"outer_boost": 1.0}
+    assert given_settings(replace(copy(DEFAULT), outer_boost=1.0, wire_format="bf16", sync_every=24)) == {}
+    assert given_settings(replace(copy(DEFAULT), outer_boost=0.5)) == {"outer_boost": 0.5}
     assert given_settings(replace(copy(SyncerConfig(outer_boost=1.0)))) == {"outer_boost": 1.0}
+    assert replace(copy(SyncerConfig(sync_every=7)), sync_every="auto") == DEFAULT
+
+
+def test_value_of_another_config_is_as_explicit_as_a_literal():
+    assert not SyncerConfig(sync_every=DEFAULT.sync_every).is_automatic("sync_every")
+    assert {type(value) for value in asdict(DEFAULT).values()} == {int, float, str, type(None)}
 
 
 def test_argument_parser_leaves_omitted_settings_automatic():
     assert HfArgumentParser(SyncerConfig).parse_args_into_dataclasses([], look_for_args_file=False) == (DEFAULT,)
 
 
-def test_passing_every_field_keeps_the_algorithm_and_fixes_the_wire_format():
+def test_passing_every_field_keeps_the_algorithm_and_fixes_what_would_adapt():
     copy = SyncerConfig(**asdict(DEFAULT))
-    assert copy == SyncerConfig(wire_format="bf16", expected_learners=1)
-
-
-@pytest.mark.parametrize("release", RELEASES[:6])
-def test_stored_runs_keep_their_algorithm(release, tmp_path):
-    directory = RunDirectory(unpack(release, "interrupted", tmp_path))
-    stored = json.loads(directory.config.read_text())
-    config = config_from_dict(directory.settings_of_run({}))
-    assert config.merge == latest_run(directory).run_spec.config.merge
-    assert config.merge == ("rda-per-tensor" if release == "b697e99" else stored["merge"])
-    for name in ("outer_lr", "outer_momentum", "outer_boost", "weight_decay_exponent", "wire_format"):
-        assert getattr(config, name) == stored.get(name, 0)
-    assert not any(map(config.is_automatic, ADAPTED))
-    assert config_from_dict(directory.settings_of_run({"merge": "auto"})).merge == DEFAULT.merge
-
-
-@pytest.mark.parametrize(
-    ("release", "merge"),
-    [("ec4ff43", "balanced"), *((release, "rms") for release in RELEASES[7:])],
-)
-def test_run_of_a_recent_release_keeps_its_rule_and_still_adapts(release, merge, tmp_path):
-    config = config_from_dict(RunDirectory(unpack(release, "interrupted", tmp_path)).settings_of_run({}))
-    assert given_settings(config) == {"num_fragments": 4, "sync_every": 8, "expected_learners": 2, "num_shards": 2}
-    assert (config.merge, config.is_automatic("wire_format")) == (merge, True)
+    assert copy == SyncerConfig(**{name: DEFAULTS[name] for name in ADAPTIVE})
 
 
 def test_stored_default_outlives_a_change_of_the_default(resume):
@@ -144,13 +128,6 @@ def test_numpy_scalars_count_as_plain_numbers():
     config = SyncerConfig(sync_every=np.int64(7), lr_scale=np.float32(0.5))
     assert config == SyncerConfig(sync_every=7, lr_scale=0.5)
     assert json.loads(json.dumps(config_to_dict(config)))["sync_every"] == 7
-
-
-def test_old_run_keeps_its_early_merges_and_adapts_only_on_request(resume):
-    config = resume(resume(DEFAULT, is_old=True))
-    assert config.merges_early
-    assert not config.is_automatic("sync_every")
-    assert resume(config, sync_every="auto").is_automatic("sync_every")
 
 
 @pytest.mark.parametrize("has_trained", [False, True])
@@ -182,9 +159,3 @@ def test_implied_settings_are_announced():
     assert notice.endswith("pass --outer-lr auto. A resume cannot change the scaling of the weight decay.")
     for config in (DEFAULT, SyncerConfig(preset="paper", outer_lr=0.5), SyncerConfig(merge="rda")):
         assert len(announced(config)) == 1
-
-
-def test_config_that_was_pickled_without_a_revision_equals_a_new_one():
-    earlier = SyncerConfig(sync_every=8)
-    del vars(earlier)["_origin"]["revision"]
-    assert pickle.loads(pickle.dumps(earlier)) == SyncerConfig(sync_every=8)

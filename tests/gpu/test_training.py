@@ -13,7 +13,6 @@ from support.children import Process, wait_until
 from trainers import make_model
 from transformers import AutoModelForCausalLM, TrainerCallback
 
-from hf_diloco import SyncerConfig
 from hf_diloco.protocol.learner.state import LearnerState
 
 SCRIPT = Path(__file__).with_name("train_once.py")
@@ -74,7 +73,7 @@ def test_pinned_memory_stays_bounded_when_all_fragments_are_due(run, monkeypatch
     monkeypatch.setattr("hf_diloco.protocol.syncer.transfers.flow._MIN_WINDOW_BYTES", 0)
     model = make_model()
     model.resize_token_embeddings(5000, mean_resizing=False)
-    run = run(num_fragments=24, sync_every=SyncerConfig.sync_every)  # the default, which wants a merge at every step
+    run = run(num_fragments=24, sync_every="auto")  # the default, which wants a merge at every step
     trainer = run.trainer(0, model=model, use_cpu=False, max_steps=8)
     before = torch.cuda.host_memory_stats()["allocated_bytes.current"]
     run.train(trainer)

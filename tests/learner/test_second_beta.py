@@ -17,13 +17,13 @@ class Lion(torch.optim.Adam):
     """Stands for an optimizer whose betas have another meaning than Adam's."""
 
 
-def train(kind, betas, schedule=None, *, legacy_beta=False, **options):
+def train(kind, betas, schedule=None, **options):
     """Return the weight after a large gradient and several small ones, and the betas that the optimizer then has."""
     weight = torch.zeros(1, dtype=torch.float64, requires_grad=True)
     optimizer = kind([weight], lr=0.1, betas=betas, **options)
     if schedule:
         scaling = StepScaling(optimizer)
-        scaling.begin(1.0, legacy_beta=legacy_beta)
+        scaling.begin(1.0)
         scaling.schedule = schedule
     for gradient in (2.0, -5.0, *[0.1] * 20):
         weight.grad = torch.full_like(weight, gradient)
@@ -94,16 +94,6 @@ def test_optimizer_keeps_a_beta_that_it_sets_itself(position, expected):
         optimizer.param_groups[0]["betas"] = [0.9, 0.95]
         optimizer.step()
     assert optimizer.param_groups[0]["betas"] == expected
-
-
-def test_runs_of_release_0_13_keep_their_arithmetic():
-    weight = torch.zeros(1, dtype=torch.float64, requires_grad=True)
-    optimizer = torch.optim.AdamW([weight], lr=0.1, betas=(0.9, 0.95))
-    for gradient in (2.0, -5.0, *[0.1] * 20):
-        weight.grad = torch.full_like(weight, gradient)
-        optimizer.step()
-        optimizer.param_groups[0]["betas"] = 0.9, 0.99
-    assert train(torch.optim.AdamW, (0.9, 0.95), Schedule(memory_factor=8), legacy_beta=True)[0] == weight.item()
 
 
 class ConstantGradients:

@@ -1,17 +1,14 @@
 """Tests for the scaling of a learner's weight decay."""
 
-import json
 from types import SimpleNamespace
 
 import pytest
 import torch
 from whole.in_process_world import World, make_model, parameters
 
-from hf_diloco.core.settings import NOT_GIVEN, SyncerConfig, config_from_dict, config_to_dict, has_legacy_decay
+from hf_diloco.core.settings import SyncerConfig, config_from_dict, config_to_dict
 from hf_diloco.integrations.shared.training_spec import describe_training
 from hf_diloco.learner.optimizer.weight_decay import scale_weight_decay
-from hf_diloco.storage import events
-from hf_diloco.storage.run_directory import RunDirectory
 
 pytestmark = pytest.mark.fast
 
@@ -48,21 +45,20 @@ def deepspeed_adam(weights, *, adam_w_mode):
 
 
 @pytest.mark.parametrize(
-    ("build", "used", "used_by_0_5"),
+    ("build", "used"),
     [
-        (lambda weights: torch.optim.Muon(weights, weight_decay=0.1), 0.05, 0.1),
-        (lambda weights: torch.optim.Optimizer(weights, {"use_muon": True, "weight_decay": 0.1}), 0.05, 0.1),
-        (lambda weights: deepspeed_adam(weights, adam_w_mode=1), 0.05, 0.05),
-        (lambda weights: deepspeed_adam(weights, adam_w_mode=0), 0.1, 0.05),
+        (lambda weights: torch.optim.Muon(weights, weight_decay=0.1), 0.05),
+        (lambda weights: torch.optim.Optimizer(weights, {"use_muon": True, "weight_decay": 0.1}), 0.05),
+        (lambda weights: deepspeed_adam(weights, adam_w_mode=1), 0.05),
+        (lambda weights: deepspeed_adam(weights, adam_w_mode=0), 0.1),
     ],
 )
-@pytest.mark.parametrize("legacy", [False, True])
-def test_wrapped_muon_is_scaled_and_an_l2_penalty_is_not(build, used, used_by_0_5, legacy):
+def test_wrapped_muon_is_scaled_and_an_l2_penalty_is_not(build, used):
     inner = build([torch.ones(2, 2)])
     groups = inner.param_groups
     wrapper = SimpleNamespace(optimizer=inner, param_groups=groups, step=lambda: groups[0]["weight_decay"])
-    scale_weight_decay(wrapper, 0.5, legacy=legacy)
-    assert wrapper.step() == (used_by_0_5 if legacy else used)
+    scale_weight_decay(wrapper, 0.5)
+    assert wrapper.step() == used
 
 
 @pytest.mark.parametrize(
@@ -78,25 +74,6 @@ def test_learner_declares_muon(build, expected):
     inner = build([torch.ones(2, 2)])
     wrapper = SimpleNamespace(optimizer=inner, param_groups=inner.param_groups)
     assert describe_training(wrapper, None, 10).uses_muon == expected
-
-
-@pytest.mark.parametrize("resumed_with", [{}, {"merge": "auto"}, {"outer_lr": 0.5}])
-@pytest.mark.parametrize("is_old", [False, True])
-def test_resumed_run_keeps_its_choice_of_optimizers(tmp_path, is_old, resumed_with):
-    stored = config_to_dict(SyncerConfig(weight_decay_exponent=1))
-    if is_old:
-        del stored[NOT_GIVEN], stored["outer_optimizer"]
-    directory = RunDirectory(tmp_path)
-    directory.config.write_text(json.dumps(stored))
-    started = events.to_line(events.Values(learner_id=0, digests=[]))
-    directory.tape.write_text(json.dumps({"at": 0.0, **started}) + "\n")
-    assert has_legacy_decay(config_from_dict(directory.settings_of_run(resumed_with))) == is_old
-
-
-def test_run_of_an_earlier_release_keeps_its_decay():
-    stored = config_to_dict(SyncerConfig(expected_learners=4))
-    del stored["weight_decay_exponent"]
-    assert config_from_dict(stored).weight_decay_factor == 1
 
 
 def test_learner_uses_the_factor_of_its_run(tmp_path):

@@ -67,7 +67,7 @@ def _explained_seconds(pair: Pair) -> Iterable[tuple[str, float]]:
             yield "the others had left the rest to it", repeat_seconds + seconds
     waited_seconds = _seconds_of(_waits(outcome, extra_id, set(WaitReason)), since=extra.incident.at_seconds)
     if extra.incident.kind != "quit":
-        timeout = max(SyncerConfig.finish_wait_seconds, IDLE_STEPS * job.step_seconds)
+        timeout = max(SyncerConfig().finish_wait_seconds, IDLE_STEPS * job.step_seconds)
         yield "the end waits for a silent learner", repeat_seconds + min(waited_seconds, timeout)
     if extra.incident.kind == "pause" and outcome.merged[extra_id] == outcome.trained[extra_id]:
         yield "the end waits for an evaluation", min(waited_seconds, extra.incident.away_seconds)

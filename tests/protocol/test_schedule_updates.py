@@ -69,7 +69,7 @@ def test_weight_decay_follows_the_working_learners():
     assert apply(schedules).decay_factor == pytest.approx(0.5**0.5)
 
 
-@pytest.mark.parametrize(("settings", "expected"), [({}, 3), ({"merge": "orthogonal"}, 1)])
+@pytest.mark.parametrize(("settings", "expected"), [({}, 3), ({"merge": "rda"}, 1)])
 def test_only_the_default_rule_clips_the_working_learners_together(settings, expected):
     members, schedules = start(**settings)
     add_learners(members, 1, 1, 1)

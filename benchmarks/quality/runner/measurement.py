@@ -15,6 +15,7 @@ from workloads.tasks import TASKS, Task
 import hf_diloco
 from hf_diloco.algorithm import orthogonalize
 from hf_diloco.algorithm.matrix_shapes import typical_width
+from hf_diloco.algorithm.rules import ARITHMETIC_VERSION
 from runner.cells import CELLS, STEP_SECONDS, Combined
 from runner.combined_runs import train
 from runner.recipe_runs import Job, Recipe, finish_run, global_loss, make_learner, start_run, train_alone
@@ -26,8 +27,8 @@ _NUM_CURVE_PARTS = 10
 
 
 def current_rule() -> str:
-    """Return the release and the revision of the default merge rule."""
-    return f"{hf_diloco.__version__}/{hf_diloco.SyncerConfig().revision}"
+    """Return the release and the version of its arithmetic."""
+    return f"{hf_diloco.__version__}/{ARITHMETIC_VERSION}"
 
 
 def measure(cell: str, seed: int, results: Results, rule: str | None = None) -> Record:

@@ -144,7 +144,7 @@ class Learner:
         num_learners = self.schedule.num_clipped_together
         if not self._clipping.begin_step(num_learners):
             return 1.0
-        return float(self._clipping.correction(norm, 1.0, num_learners, keeps_norm=self.schedule.keeps_gradient_norm))
+        return float(self._clipping.correction(norm, 1.0, num_learners))
 
     def backward(self, inputs: Tensor, targets: Tensor) -> None:
         """Overwrite the gradients of the trainable weights."""

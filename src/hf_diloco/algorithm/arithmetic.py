@@ -80,13 +80,13 @@ class Arithmetic:
         fragment: Fragment,
         wire_format: str,
         min_gain: float = 0.0,
-        skipped: Container[str] | None = None,
+        skipped: Container[str] = (),
     ) -> None:
         """Orthogonalize in place, like :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`."""
         orthogonalize_(step, fragment, wire_format, min_gain, skipped)
 
-    def whiten_(self, step: Tensor, fragment: Fragment, damping: Damping, *, may_quantize: bool = False) -> None:
-        """Whiten in place, like :func:`~hf_diloco.algorithm.whitening.whiten_`. ``may_quantize`` allows 8 bits."""
+    def whiten_(self, step: Tensor, fragment: Fragment, damping: Damping) -> None:
+        """Whiten in place, like :func:`~hf_diloco.algorithm.whitening.whiten_`."""
         whiten_(step, fragment, damping)
 
     def add_to_momentum_(self, delta: Tensor, buffer: Tensor, momentum: float) -> tuple[float, float]:

@@ -39,23 +39,16 @@ class CombinedClipping:
         self._num_learners = 1
         return False
 
-    def correction(self, norm: Tensor, max_norm: float, num_learners: float, *, keeps_norm: bool = True) -> Tensor:
-        """Record the norm of a gradient, and return the factor to apply after it has been clipped to ``max_norm``.
-
-        Without ``keeps_norm``, k is 1 and an overflow counts as a norm of zero, as the `balanced` rule requires.
-        Once it has been set, it stays in effect.
-        """
-        keeps_norm = keeps_norm or self._scale is not None
+    def correction(self, norm: Tensor, max_norm: float, num_learners: float) -> Tensor:
+        """Record the norm of a gradient, and return the factor to apply after it has been clipped to ``max_norm``."""
         own = norm.float().nan_to_num(nan=0.0, posinf=0.0)
-        self._recent.append(norm.float() if keeps_norm else own)
+        self._recent.append(norm.float())
         typical = _finite_median(torch.stack(tuple(self._recent)))
 
         def factor(length: Tensor, num_learners: float) -> Tensor:
             combined = torch.hypot(length, typical * (num_learners - 1) ** 0.5) / num_learners
             return length.clamp(min=max_norm) / combined.clamp(min=max_norm)
 
-        if not keeps_norm:
-            return factor(own, num_learners)
         self._scale = torch.ones_like(own) if self._scale is None else self._scale ** (1 - 1 / RETURN_STEPS)
         if self._num_learners is not None and self._num_learners != num_learners:
             self._scale *= factor(typical, self._num_learners) / factor(typical, num_learners)

@@ -48,7 +48,7 @@ class MergeAccumulator:
 
     Args:
         fragment: The fragment that the updates belong to.
-        merge: The merge rule. "balanced", "orthogonal" and "auto" differ from "rda" only in the outer step.
+        merge: The merge rule.
         buffer: An fp32 buffer for the sum, at least as long as the fragment. By default, one is allocated.
 
     Raises:
@@ -63,8 +63,7 @@ class MergeAccumulator:
         self.buffer = torch.empty(fragment.num_parameters) if buffer is None else buffer
         self._fragment = fragment
         self._sum = self.buffer[: fragment.num_parameters]
-        is_rms = merge == "rms" and not any(piece.averaged for piece in fragment.slices)
-        self._mean = _RootMeanSquare() if is_rms else _Mean(directional=merge != "average")
+        self._mean = _RootMeanSquare() if merge == "rms" else _Mean(directional=merge != "average")
         self._is_per_tensor = merge == "rda-per-tensor"
 
     def add(
@@ -142,18 +141,17 @@ class MergeAccumulator:
     def _pooled(self, norms: Tensor, of_embeddings: float) -> PerRow:
         """Return the norm used to scale each row. With "rda-per-tensor", all rows of a slice use the slice's norm.
 
-        Slices that need a plain average, such as embeddings in the paper, are given a constant norm so that RDA
-        reduces to an average.
+        The paper averages the embeddings, so they get a constant norm, with which RDA reduces to an average.
         """
-        if self._is_per_tensor or any(piece.averaged for piece in self._fragment.slices):
+        if self._is_per_tensor:
             norms = norms.clone()
             pieces = self._fragment.slices
             for piece, rows in zip(
                 pieces, torch.split(norms, [count_rows(piece.shape) for piece in pieces]), strict=True
             ):
-                if piece.averaged or (self._is_per_tensor and piece.is_embedding):
+                if piece.is_embedding:
                     rows.fill_(of_embeddings)
-                elif self._is_per_tensor:
+                else:
                     rows.fill_(math.hypot(*rows.tolist()))
         return norms.numpy()
 

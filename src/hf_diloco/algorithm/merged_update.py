@@ -11,14 +11,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
-from hf_diloco.algorithm.codec import slabs
 from hf_diloco.algorithm.damping import Damping
-from hf_diloco.algorithm.merge import squared_norm
 from hf_diloco.core.fragments import Fragment, FragmentSlice
 from hf_diloco.core.memory import new_buffer
 
 _NUM_SAMPLES = 8192  # estimates a norm without a pass over the fragment
-_MIN_NORM = 1e-18  # Quotients of norms above this stay within the range of fp32.
 
 
 @dataclass
@@ -57,16 +54,16 @@ class MergedUpdate:
         matrices = [part for part in self.fragment.slices if len(part.shape) > 1 and part.num_parameters]
         return matrices or self.fragment.slices
 
-    def orthogonalize(self, encoding: str, min_gain: float = 0.0, skipped: Container[str] | None = None) -> None:
+    def orthogonalize(self, encoding: str, min_gain: float = 0.0, skipped: Container[str] = ()) -> None:
         """Equalize the singular values of each matrix, but multiply none by less than ``min_gain``.
 
         See :func:`~hf_diloco.algorithm.orthogonalize.orthogonalize_`.
         """
         self.arithmetic.orthogonalize_(self.delta, self.fragment, encoding, min_gain, skipped)
 
-    def whiten(self, damping: Damping, *, may_quantize: bool = False) -> None:
+    def whiten(self, damping: Damping) -> None:
         """Lengthen the weak directions of each matrix, and shorten the dominant ones. See whitening.py."""
-        self.arithmetic.whiten_(self.delta, self.fragment, damping, may_quantize=may_quantize)
+        self.arithmetic.whiten_(self.delta, self.fragment, damping)
 
     def scale_vectors(self, factor: float) -> None:
         """Multiply the vectors and scalars, which the two stages above leave unchanged."""
@@ -78,16 +75,6 @@ class MergedUpdate:
         """Compute b ← μ b + Δ, and return ‖Δ‖ / ‖Δ + μ b‖, which gives a Nesterov step the length of Δ."""
         own_squares, both_squares = self.arithmetic.add_to_momentum_(self.delta, self._buffer(), momentum)
         return math.sqrt(own_squares / max(both_squares, np.finfo(np.float64).tiny))
-
-    def turn_toward_momentum(self, momentum: float) -> None:
-        """Compute b ← Δ + μ ‖Δ‖ b / ‖b‖, and give Δ the direction of Δ + μ b without changing its length."""
-        buffer = self._buffer()
-        length = _norm(self.delta)
-        decay = momentum * length / max(_norm(buffer), _MIN_NORM)
-        for step, mean in zip(slabs(self.delta), slabs(buffer), strict=True):
-            mean.mul_(decay).add_(step)
-            step.add_(mean * momentum)
-        self.delta.mul_(length / max(_norm(self.delta), _MIN_NORM))
 
     def drop_momentum(self) -> None:
         """Free the momentum buffer."""
@@ -109,7 +96,3 @@ def _sample(flat: Tensor, parts: Sequence[FragmentSlice]) -> NDArray[np.float64]
 def _squares(values: NDArray[np.float64]) -> float:
     """Return a squared norm that is never zero. It avoids BLAS, whose rounding depends on the number of threads."""
     return max(float(np.square(values).sum()), 1e-100)
-
-
-def _norm(flat: Tensor) -> float:
-    return math.sqrt(sum(map(squared_norm, slabs(flat))))

@@ -31,7 +31,7 @@ _MIN_FLOOR = 0.01  # relative to a block's root mean square singular value; cove
 
 
 def orthogonalize_(
-    step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0, skipped: Container[str] | None = None
+    step: Tensor, fragment: Fragment, wire_format: str, min_gain: float = 0.0, skipped: Container[str] = ()
 ) -> None:
     """Orthogonalize the matrices of a fragment's merged pseudogradient in place.
 
@@ -43,7 +43,7 @@ def orthogonalize_(
         fragment: The fragment that defines the tensor shapes.
         wire_format: The encoding in which the updates were sent, which determines the noise floor.
         min_gain: No singular value is multiplied by less than this.
-        skipped: The names of the matrices to leave unchanged. By default, those that are named like embeddings.
+        skipped: The names of the matrices to leave unchanged.
     """
     with single_thread():
         for group in _groups(batches(step, fragment, skipped=skipped)):
@@ -68,12 +68,11 @@ def batches(
     fragment: Fragment,
     num_values: int = _BATCH_VALUES,
     min_blocks: int = 1,
-    skipped: Container[str] | None = None,
+    skipped: Container[str] = (),
 ) -> Iterator[Tensor]:
     """Split each matrix into blocks and yield views of shape (blocks, rows, columns), skipping one-row blocks."""
     for part in fragment.slices:
-        is_skipped = part.is_embedding if skipped is None else part.name in skipped
-        if is_skipped:
+        if part.name in skipped:
             continue
         for wide in wide_matrices(step, part):
             batch_size = max(min_blocks, num_values // (BLOCK_ROWS * wide.shape[1]))

@@ -32,7 +32,6 @@ class FragmentSlice:
     last_row: int
     shape: Shape  # of the slice
     offset: int  # of its first value in the fragment's flat vector
-    averaged: bool = False  # merged by plain average, whatever the merge rule
 
     @property
     def num_parameters(self) -> int:
@@ -71,17 +70,11 @@ class FragmentLayout:
 
     fragments: tuple[Fragment, ...]
     shapes: Mapping[str, Shape]  # of the whole tensors, by name
-    averaged: frozenset[str] = frozenset()
     adapters: frozenset[str] = frozenset()  # the tensors that the first learner declared as parts of an adapter
 
     @classmethod
     def build(
-        cls,
-        shapes: Mapping[str, Sequence[int]],
-        num_fragments: int,
-        averaged: Collection[str] = (),
-        *,
-        adapters: Collection[str] = (),
+        cls, shapes: Mapping[str, Sequence[int]], num_fragments: int, *, adapters: Collection[str] = ()
     ) -> FragmentLayout:
         """Split tensors into ``num_fragments`` fragments of similar size, independently of the order of ``shapes``.
 
@@ -92,21 +85,17 @@ class FragmentLayout:
         Args:
             shapes: Shape of each trainable tensor by name, with tied tensors listed once. Empty tensors get no slice.
             num_fragments: P in the paper. At most :func:`most_fragments`.
-            averaged: Names of tensors to merge by plain average instead of RDA. Runs pass none; the argument is kept
-                for compatibility.
             adapters: Names of the tensors of an adapter. They do not affect the split or the fingerprint.
 
         Raises:
-            ConfigError: ``num_fragments`` is out of range, a shape is negative, or ``averaged`` has an unknown name.
+            ConfigError: ``num_fragments`` is out of range, or a shape is negative.
             NoTrainableParametersError: All tensors are empty.
         """
         whole = {name: tuple(int(size) for size in shapes[name]) for name in sorted(shapes)}
         _check(whole, num_fragments)
-        if unknown := sorted(set(averaged) - whole.keys()):
-            raise ConfigError(f"averaged names {unknown[0]!r}, which is not a trainable tensor.")
         bins = _split(whole, num_fragments)
-        fragments = tuple(_fragment(index, pieces, whole, averaged) for index, pieces in enumerate(bins))
-        return cls(fragments=fragments, shapes=whole, averaged=frozenset(averaged), adapters=frozenset(adapters))
+        fragments = tuple(_fragment(index, pieces, whole) for index, pieces in enumerate(bins))
+        return cls(fragments=fragments, shapes=whole, adapters=frozenset(adapters))
 
     @property
     def num_fragments(self) -> int:
@@ -122,7 +111,7 @@ class FragmentLayout:
         slices = [
             [(piece.name, piece.first_row, piece.last_row) for piece in fragment.slices] for fragment in self.fragments
         ]
-        described = json.dumps([sorted(self.shapes.items()), slices, *sorted(self.averaged)])
+        described = json.dumps([sorted(self.shapes.items()), slices])
         return hashlib.blake2b(described.encode(), digest_size=16).hexdigest()
 
 
@@ -131,19 +120,12 @@ def most_fragments(shapes: Mapping[str, Sequence[int]]) -> int:
     return sum(_num_rows(shape) for shape in shapes.values() if math.prod(shape))
 
 
-def first_difference(
-    ours: Mapping[str, Sequence[int]],
-    theirs: Mapping[str, Sequence[int]],
-    our_averaged: Collection[str] = (),
-    their_averaged: Collection[str] = (),
-) -> str | None:
+def first_difference(ours: Mapping[str, Sequence[int]], theirs: Mapping[str, Sequence[int]]) -> str | None:
     """Describe the first mismatch between the tensors of the run and of a learner, or return ``None`` if they match.
 
     Args:
         ours: Shapes of the run's trainable tensors by name.
         theirs: Shapes of the learner's trainable tensors.
-        our_averaged: Names of the tensors that the run merges by plain average.
-        their_averaged: Names of the tensors that the learner expects to be merged by plain average.
     """
     for name in sorted(ours.keys() | theirs.keys()):
         if name not in theirs:
@@ -152,8 +134,6 @@ def first_difference(
             return f"the learner trains {name!r} of shape {tuple(theirs[name])}, the run does not"
         if tuple(ours[name]) != tuple(theirs[name]):
             return f"{name!r} has shape {tuple(ours[name])} in the run and {tuple(theirs[name])} at the learner"
-        if (name in our_averaged) != (name in their_averaged):
-            return f"{name!r} has different merge rules in the run and at the learner"
     return None
 
 
@@ -171,7 +151,7 @@ def _check(shapes: Mapping[str, Shape], num_fragments: int) -> None:
         raise ConfigError(f"num_fragments must be at least 1, got {num_fragments}")
     if num_fragments > most:
         raise ConfigError(
-            Setting("num_fragments", int(num_fragments)),
+            Setting("num_fragments", num_fragments),
             f", but the trainable tensors can be split into {most} pieces at most (one a row); set ",
             Setting("num_fragments"),
             f" to {most} or less",
@@ -257,7 +237,7 @@ def _too_large(load: int, num_bins: int, total: int) -> bool:
     return 10 * load * num_bins > 11 * total
 
 
-def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape], averaged: Collection[str]) -> Fragment:
+def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape]) -> Fragment:
     """Build a fragment from a bin, sorting its pieces by name and row and joining adjacent ones."""
     joined: list[tuple[str, int, int]] = []
     for piece in sorted(pieces, key=lambda piece: (piece.name, piece.first_row)):
@@ -269,10 +249,6 @@ def _fragment(index: int, pieces: list[_Piece], shapes: Mapping[str, Shape], ave
     offset = 0
     for name, first, last in joined:
         shape = (last - first, *shapes[name][1:]) if shapes[name] else ()
-        slices.append(
-            FragmentSlice(
-                name=name, first_row=first, last_row=last, shape=shape, offset=offset, averaged=name in averaged
-            )
-        )
+        slices.append(FragmentSlice(name=name, first_row=first, last_row=last, shape=shape, offset=offset))
         offset += slices[-1].num_parameters
     return Fragment(index=index, slices=tuple(slices))

@@ -17,15 +17,13 @@ from hf_diloco.core.settings import (
     config_to_dict,
     copy_settings,
     given_settings,
-    has_legacy_decay,
     without_auto,
 )
 
 
 def changed_before_training(config: SyncerConfig, changes: Mapping[str, Any]) -> SyncerConfig:
     """Return the settings of a run that is restarted before it has trained, so that all are resolved again."""
-    # Releases up to 0.5 did not record what was given.
-    earlier = minimal_settings(config) if has_legacy_decay(config) else given_settings(config)
+    earlier = given_settings(config)
     for name in factory_names(earlier):  # so that omitting a function that was refused removes it
         del earlier[name]
     return config_from_dict({**earlier, **changes})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import enum
 import functools
 import inspect
 import math
@@ -15,7 +14,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from hf_diloco.core.factories import is_factory_name, with_named_factories
-from hf_diloco.core.revisions import NEWEST_REVISION
 from hf_diloco.core.scalars import plain
 from hf_diloco.errors import ConfigError, Setting
 
@@ -34,50 +32,33 @@ MAY_CHANGE = (
 )  # fmt: skip
 
 
-class DefaultNumber(int):
-    """Marks an integer setting as left at its default, so that it may be adjusted to the model or the run."""
+class _Origin(NamedTuple):
+    """What a config consists of. `dataclasses.replace` passes it on, so that the copy knows what has changed."""
 
-
-class _DefaultText(str):
-    """Marks a string as a default, so that a preset may replace it."""
-
-    def __str__(self) -> str:
-        return self  # argparse passes a default through `str`, which must not make it explicit
-
-
-class _DefaultRate(float):
-    """Marks a float as a default, so that a preset may replace it."""
-
-
-class _Source(str, enum.Enum):
-    """Where the value of a setting comes from."""
-
-    GIVEN = "given"
-    DEFAULT = "default"
-    DERIVED = "derived"  # from the preset, another setting, or the defaults at the start of the run
-    LEGACY = "legacy"  # the setting keeps the meaning that it had up to release 0.5
-
-
-class _Choice(NamedTuple):
-    value: Any
-    source: _Source
+    given: Mapping[str, Any]  # only what the user chose
+    resolved: Mapping[str, Any]  # the value in effect of every setting
 
 
 AUTO = "auto"  # as the value of a setting, selects its default
 NOT_GIVEN = "not_given"  # the key under which stored settings list those that the user did not set
-LEGACY = "legacy"  # the key under which they list those with `_Source.LEGACY`
-REVISION = "revision"  # the key under which they store `SyncerConfig.revision`
+# Passing one of these defaults has another effect than omitting it, so their fields are ``None`` until resolved.
+_RESOLVED_DEFAULTS = {
+    "num_fragments": 24, "sync_every": 24, "expected_learners": 1, "wire_format": "bf16", "finish_wait_seconds": 60,
+    "checkpoint_every_seconds": 60, "max_open_rounds": 8, "merge": "rms", "on_arrival": "carry", "outer_lr": 1.0,
+    "outer_boost": 1.0, "damping": AUTO, "weight_decay_exponent": 0.5,
+}  # fmt: skip
 # The run adapts these settings while they are left at their defaults.
 ADAPTIVE = (
     "num_fragments", "sync_every", "expected_learners", "wire_format", "finish_wait_seconds",
     "checkpoint_every_seconds", "max_open_rounds",
 )  # fmt: skip
+_STORED_AS_NONE = sorted({*ADAPTIVE} - {"expected_learners", "wire_format"})  # while they are automatic
 OUTER_SETTINGS = ("outer_lr", "outer_momentum", "outer_optimizer")
 EXPLICIT_STEP_SETTINGS = ("outer_lr", "outer_momentum", "outer_boost")  # Giving one turns off damping.
 # An outer optimizer that the user configures runs as specified, without the additions of the default.
 IMPLIED_BY_OUTER_SETTINGS = {"merge": "rda", "outer_boost": 0.0, "weight_decay_exponent": 0.0}
 # algorithm/rules/ has a class for each.
-MERGE_RULES = ("auto", "orthogonal", "rda", "rda-per-tensor", "average", "balanced", "rms")
+MERGE_RULES = ("rms", "rda", "rda-per-tensor", "average")
 PRESETS: dict[str, dict[str, Any]] = {
     "low-bandwidth": {"sync_every": 40, "wire_format": "int2"},
     # The paper does not publish its outer learning rate and momentum; these are DiLoCo's.
@@ -93,8 +74,7 @@ PRESETS: dict[str, dict[str, Any]] = {
     },
 }
 MAX_SYNCER_SHARDS = 512
-DEFAULT_NUM_FRAGMENTS = DefaultNumber(24)
-DEFAULT_SYNC_EVERY = DefaultNumber(24)
+DefaultNumber, DEFAULT_NUM_FRAGMENTS = int, 24
 _type_hints = functools.cache(typing.get_type_hints)
 
 
@@ -107,9 +87,10 @@ def setting(default: Any, help: str) -> Any:
 class SyncerConfig:
     """Settings of a run. The syncer owns them and sends them to each learner that joins.
 
-    Defaults and the preset are resolved when the config is created, so each field holds the value in effect. A copy
-    made with `dataclasses.replace` is resolved again only if its preset or outer optimizer differs. ``merge`` and
-    ``outer_optimizer`` also accept a function, and then hold its name.
+    Defaults and the preset are resolved when the config is created, so each field holds the value in effect. In a copy
+    made with `dataclasses.replace`, a setting counts as given if its value differs. The others are resolved again only
+    if the preset or the outer optimizer differs. ``merge`` and ``outer_optimizer`` also accept a function, and then
+    hold its name.
 
     Raises:
         ConfigError: A value has the wrong type or is out of range.
@@ -121,12 +102,12 @@ class SyncerConfig:
         "algorithm of the Decoupled DiLoCo paper). Explicit settings override it.",
     )
     num_fragments: int = setting(
-        DEFAULT_NUM_FRAGMENTS,
+        None,
         "Number of fragments (P) that the parameters are split into. The default is 24, but adapts to the model's "
         "size, down to 1 for a small model or adapter. An explicit value that the model is too small for is an error.",
     )
     sync_every: int = setting(
-        DEFAULT_SYNC_EVERY,
+        None,
         "Number of steps (H) between two merges of a fragment. Larger values use less bandwidth. The default is 24, "
         "but lower early in the run or after crashes, and higher on slow links. An explicit value always applies.",
     )
@@ -136,7 +117,7 @@ class SyncerConfig:
         "Learners that finished or left permanently are not waited for. With 1, the fastest learner sets the pace.",
     )
     expected_learners: int = setting(
-        DefaultNumber(1),
+        None,
         "Number of learners to wait for before training starts. If it is given, weight decay and gradient clipping "
         "assume this many learners for the whole run. Default: wait for one, and follow the number that are working.",
     )
@@ -151,20 +132,19 @@ class SyncerConfig:
         "longer often misses merges. Default: the limit follows the measured step and transfer times.",
     )
     merge: str = setting(
-        _DefaultText("rms"),
+        None,
         "Merge rule: rms (each row keeps the root mean square of its lengths, and weak directions are lengthened), "
         "rda (radial-directional average of each row), rda-per-tensor (as in the paper), average, or your own as "
-        "module:function. balanced and orthogonal are the defaults of earlier releases. Only rms and balanced also "
-        "clip gradients as for the combined batch. "
+        "module:function. Only rms also clips gradients as for the combined batch. "
         "If an outer optimizer setting is given, the default is rda.",
     )
     on_arrival: str = setting(
-        _DefaultText("carry"),
+        None,
         "How a learner applies a merged fragment: carry (keep local progress that is not merged yet) or overwrite "
         "(replace the fragment, as in the paper).",
     )
     outer_lr: float = setting(
-        _DefaultRate(1.0),
+        None,
         "Learning rate of the outer optimizer (SGD), by default 1. On a new run, setting this or outer_momentum to "
         "any number also changes the defaults of merge, outer_boost and weight_decay_exponent.",
     )
@@ -175,19 +155,19 @@ class SyncerConfig:
         "merges, and lengthens lasting directions unless outer_boost is 0.",
     )
     outer_boost: float = setting(
-        _DefaultRate(1.0),
+        None,
         "Multiply the outer step of M working learners by 1 + outer_boost * (1 - 1/sqrt(M)). The default merge rule "
         "uses less, and shortens very noisy updates. The default is 1, or 0 if outer_lr or outer_momentum is given. "
         "Any explicit value turns off damping.",
     )
     damping: str = setting(
-        _DefaultText(AUTO),
+        None,
         "auto or off. If updates are large, damping lowers the learners' learning rate, and makes up for it in the "
         "outer step. It is part of the default merge rule. Any explicit outer_lr, outer_momentum or outer_boost also "
         "turns it off.",
     )
     wire_format: str = setting(
-        _DefaultText("bf16"),
+        None,
         "Compression of transferred updates, both ways: fp32, bf16, int8, int4 or int2. The default is bf16, or "
         "int4 if several learners train at least 50 M parameters. Slow links switch to smaller formats.",
     )
@@ -209,7 +189,7 @@ class SyncerConfig:
         "Evaluate the global model every this many steps, on one learner's evaluation dataset. Default: never.",
     )
     finish_wait_seconds: float = setting(
-        DefaultNumber(60),
+        None,
         "How long the others may train after a learner has completed the run. The default is 60, or 10 steps if that "
         "is longer; it also stops much slower learners at once, waits longer for an evaluation, and gives the only "
         "reader of a dataset an hour to return. An explicit value replaces all of these.",
@@ -218,7 +198,7 @@ class SyncerConfig:
         10.0, "Heartbeat timeout: a learner that is silent for this long is disconnected."
     )
     checkpoint_every_seconds: float = setting(
-        DefaultNumber(60),
+        None,
         "Interval between the syncer's background checkpoints. The default grows with the model from 60 to 1800, and "
         "keeps checkpoints below a tenth of the time. Merges in between are kept in the journal, and a full journal "
         "also starts a checkpoint. Setting any value makes that journal shorter, for a faster recovery.",
@@ -246,7 +226,7 @@ class SyncerConfig:
         0.0, "How long the syncer stays up after the run has finished, to send the final model to late learners."
     )
     max_open_rounds: int = setting(
-        DefaultNumber(8), "Maximum number of concurrent merges. The default adapts to the number and size of fragments."
+        None, "Maximum number of concurrent merges. The default adapts to the number and size of fragments."
     )
     local_mix: float = setting(
         0.0, "With on_arrival=overwrite, the fraction (alpha) of the local parameters that a learner keeps."
@@ -262,7 +242,7 @@ class SyncerConfig:
         "100 batches and 3 files are tolerated whatever their share. Default: 0.01, unless max_quarantined is set.",
     )
     weight_decay_exponent: float = setting(
-        _DefaultRate(0.5),
+        None,
         "Divide the weight decay of AdamW or Muon by the number of working learners, or by expected_learners if that "
         "is given, to this power. With 0.5, it regularizes about as much as in data-parallel training on the combined "
         "batch. If outer_lr or outer_momentum is given, the default is 0.",
@@ -295,25 +275,14 @@ class SyncerConfig:
         "It needs recipe_learners, and on a resume it applies to the remaining steps. Default: recipe_learners times "
         "the step of the first learner to connect, unless that one fails first.",
     )
-    # `dataclasses.replace` passes this on to the copy. Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
+    # Python 3.10 cannot evaluate `InitVar[...]` as a type hint.
     _origin: InitVar = None  # type: ignore[type-arg]
 
-    def __post_init__(self, origin: dict[str, _Choice] | None) -> None:
+    def __post_init__(self, origin: _Origin | None) -> None:
         arguments = with_named_factories({name: plain(getattr(self, name)) for name in DEFAULTS})
-        choices = _resolve(without_auto(arguments)) if origin is None else _replace(origin, arguments)
-        choices["damping"] = _choose_damping(choices)
-        vars(self).update({name: choices[name].value for name in DEFAULTS}, _origin=choices)
+        origin = _with_damping(_resolve(_explicit(arguments)) if origin is None else _replace(origin, arguments))
+        vars(self).update(origin.resolved, _origin=origin)
         self._validate()
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        if "_origin" in state:
-            # A config that a release up to 0.10 has pickled equals one that is created with the same arguments.
-            state["_origin"].setdefault(REVISION, _Choice(NEWEST_REVISION, _Source.DERIVED))
-            state["_origin"]["damping"] = _choose_damping(state["_origin"])
-            vars(self)["damping"] = state["_origin"]["damping"].value
-            # Pickle does not keep the identity of a float, on which `_replace` relies.
-            vars(self)["outer_boost"] = state["_origin"]["outer_boost"].value
 
     def _validate(self) -> None:
         require_types(self)
@@ -347,7 +316,7 @@ class SyncerConfig:
             raise ConfigError(
                 Setting("syncer_shards", self.syncer_shards),
                 " exceeds ",
-                Setting("num_fragments", int(self.num_fragments)),
+                Setting("num_fragments", self.num_fragments),
                 ". Each shard needs a fragment: lower --syncer-shards or raise --num-fragments.",
             )
         if self.recipe_batch_size is not None and self.recipe_learners is None:
@@ -392,37 +361,21 @@ class SyncerConfig:
         return hash(self._behavior())
 
     def _behavior(self) -> tuple[Any, ...]:
-        return self.revision, self.merges_early, *((getattr(self, name), self.is_automatic(name)) for name in DEFAULTS)
+        return tuple((getattr(self, name), self.is_automatic(name)) for name in DEFAULTS)
 
     def is_automatic(self, name: str) -> bool:
-        """Return whether the run may adapt a setting, because neither the user nor a preset has fixed it.
-
-        A run that was started by an earlier release adapts only the settings that that release adapted.
-        """
-        return name in ADAPTIVE and _choices(self)[name].source is _Source.DEFAULT
-
-    @property
-    def revision(self) -> int:
-        """The version of the arithmetic, which a run keeps for life. A new run has the newest one."""
-        return int(_choices(self)[REVISION].value)
-
-    @property
-    def merges_early(self) -> bool:
-        """Whether merges are more frequent early in the run."""
-        return _choices(self)["sync_every"].source in (_Source.DEFAULT, _Source.LEGACY)
+        """Return whether the run may adapt a setting, because neither the user nor a preset has fixed it."""
+        is_fixed = name in _origin_of(self).given or name in PRESETS.get(self.preset or "", ())
+        return name in ADAPTIVE and not is_fixed and getattr(self, name) == DEFAULTS[name]
 
     @property
     def weight_decay_factor(self) -> float:
         """The factor by which learners multiply their weight decay if ``expected_learners`` of them work."""
         return math.pow(self.expected_learners, -self.weight_decay_exponent)
 
-    @classmethod
-    def paper(cls, **settings: Any) -> SyncerConfig:
-        """Return a config with the paper's settings, except that RDA is row-wise (unlike ``preset="paper"``)."""
-        return cls(**{**PRESETS["paper"], "merge": "rda", **settings})
 
-
-DEFAULTS: dict[str, Any] = {item.name: item.default for item in dataclasses.fields(SyncerConfig)}
+_OMITTED: dict[str, Any] = {item.name: item.default for item in dataclasses.fields(SyncerConfig)}
+DEFAULTS: dict[str, Any] = _OMITTED | _RESOLVED_DEFAULTS
 # A mirror may be named "auto", and the length and the batch of a run have no default to return to.
 ACCEPT_AUTO = {*MAY_CHANGE, *ADAPTIVE} - {"mirror", "total_steps", "recipe_batch_size"}
 
@@ -444,89 +397,65 @@ def without_auto(given: Mapping[str, Any]) -> dict[str, Any]:
     """
     explicit = {name: value for name, value in given.items() if not is_auto(name, value)}
     for name in ("merge", "damping"):
-        if is_auto(name, given.get(name)) and not isinstance(given[name], _DefaultText):
-            explicit[name] = _without_marker(name, DEFAULTS[name])
+        if is_auto(name, given.get(name)):
+            explicit[name] = DEFAULTS[name]
     return explicit
 
 
-def _resolve(arguments: Mapping[str, Any]) -> dict[str, _Choice]:
-    """Choose the settings of a new run."""
-    given = {name: value for name, value in arguments.items() if not _is_unset(name, value)}
-    choices = {name: _read_argument(name, default) for name, default in DEFAULTS.items()}
-    for name, value in with_implied_settings(given).items():
-        choices[name] = _Choice(value, _Source.GIVEN if name in given else _Source.DERIVED)
-    return choices | {REVISION: _Choice(NEWEST_REVISION, _Source.DERIVED)}
-
-
-def _replace(origin: dict[str, _Choice], arguments: Mapping[str, Any]) -> dict[str, _Choice]:
-    """Choose the settings of a copy that `dataclasses.replace` makes."""
-    choices = dict(origin)
-    for name, value in arguments.items():
-        # A caller's literal is never the object that `_without_marker` created, so passing "bf16" fixes the wire
-        # format, and passing an outer_boost of 1.0 turns off damping.
-        is_compared_by_identity = isinstance(value, str) or name == "outer_boost"
-        is_copied = value is origin[name].value if is_compared_by_identity else _is_equal(value, origin[name].value)
-        if not is_copied:
-            choices[name] = _read_argument(name, value)
-    if all(choices[name].value == origin[name].value for name in ("preset", "outer_optimizer")):
-        return choices
-    given = {name: value for name, (value, source) in choices.items() if source is _Source.GIVEN}
-    return _resolve(given) | {REVISION: origin[REVISION]}
-
-
-def _choose_damping(choices: Mapping[str, _Choice]) -> _Choice:
-    """Choose the value of ``damping`` that is in effect. Unless the user has set it, it follows the other settings."""
-    own = choices.get("damping")  # missing in a config that release 0.12 or earlier has pickled
-    is_given = own is not None and own.source is _Source.GIVEN
-    if own is not None and is_given and own.value != AUTO:
-        return own
-    explicit = [name for name in EXPLICIT_STEP_SETTINGS if choices[name].source is _Source.GIVEN]
-    has_other_step = any(choices[name].value != DEFAULTS[name] for name in ("merge", "on_arrival", *explicit))
-    if has_other_step or (explicit and not is_given):
-        # A new string, since `_replace` tells a copied value from the caller's "off" by its identity.
-        return _Choice(_without_marker("damping", _DefaultText("off")), _Source.DERIVED)
-    return _Choice(AUTO, _Source.GIVEN if is_given else _Source.DEFAULT)
-
-
-def _read_argument(name: str, value: Any) -> _Choice:
-    return _Choice(_without_marker(name, value), _Source.DEFAULT if _is_unset(name, value) else _Source.GIVEN)
-
-
-def _is_unset(name: str, value: Any) -> bool:
-    return isinstance(value, DefaultNumber | _DefaultText | _DefaultRate) or _is_equal(value, DEFAULTS[name])
+def _explicit(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that differ from omitting them."""
+    return {name: value for name, value in without_auto(arguments).items() if not _is_equal(value, _OMITTED[name])}
 
 
 def _is_equal(value: Any, other: Any) -> bool:
-    return type(value) is type(other) and bool(value == other)
+    """Compare two values, such that one of the wrong type differs and is therefore validated."""
+    return isinstance(value, type(other)) and isinstance(other, type(value)) and bool(value == other)
 
 
-def _without_marker(name: str, value: Any) -> Any:
-    """Remove the marker from a default, since serializers reject it. Numbers that are stored as ``None`` keep it."""
-    if isinstance(value, _DefaultText):
-        return str.__str__(value)
-    if isinstance(value, _DefaultRate):
-        return float(value)
-    if isinstance(value, DefaultNumber) and name == "expected_learners":
-        return int(value)
-    return value
+def _resolve(given: Mapping[str, Any]) -> _Origin:
+    """Choose the settings of a new run."""
+    return _Origin(given, DEFAULTS | with_implied_settings(given))
 
 
-def _choices(config: SyncerConfig) -> dict[str, _Choice]:
-    return typing.cast("dict[str, _Choice]", vars(config)["_origin"])
+def _replace(origin: _Origin, arguments: Mapping[str, Any]) -> _Origin:
+    """Choose the settings of a copy that `dataclasses.replace` makes."""
+    changes = {name: value for name, value in arguments.items() if not _is_equal(value, origin.resolved[name])}
+    copy = _change(origin, changes)
+    return _resolve(copy.given) if changes.keys() & {"preset", "outer_optimizer"} else copy
 
 
-def _from_choices(choices: dict[str, _Choice]) -> SyncerConfig:
-    return SyncerConfig(**{name: choices[name].value for name in DEFAULTS}, _origin=choices)
+def _change(origin: _Origin, changes: Mapping[str, Any]) -> _Origin:
+    """Give some settings or return them to their defaults, without any effect on the others."""
+    explicit = _explicit(changes)
+    unchanged = {name: value for name, value in origin.given.items() if name not in changes}
+    defaults = {name: DEFAULTS[name] for name in changes}
+    return _Origin(unchanged | explicit, {**origin.resolved, **defaults, **explicit})
+
+
+def _with_damping(origin: _Origin) -> _Origin:
+    """Choose the value of ``damping`` that is in effect. Unless the user has set it, it follows the other settings."""
+    given, resolved = origin
+    if given.get("damping", AUTO) != AUTO:
+        return origin
+    explicit = [name for name in EXPLICIT_STEP_SETTINGS if name in given]
+    has_other_step = any(resolved[name] != DEFAULTS[name] for name in ("merge", "on_arrival", *explicit))
+    if has_other_step or (explicit and "damping" not in given):
+        others = {name: value for name, value in given.items() if name != "damping"}
+        return _Origin(others, {**resolved, "damping": "off"})
+    return _Origin(given, {**resolved, "damping": AUTO})
+
+
+def _origin_of(config: SyncerConfig) -> _Origin:
+    return typing.cast("_Origin", vars(config)["_origin"])
+
+
+def _from_origin(origin: _Origin) -> SyncerConfig:
+    return SyncerConfig(**origin.resolved, _origin=origin)
 
 
 def given_settings(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings that the user chose."""
-    return {name: value for name, (value, source) in _choices(config).items() if source is _Source.GIVEN}
-
-
-def has_legacy_decay(config: SyncerConfig) -> bool:
-    """Return whether learners scale the weight decay of the same optimizers as release 0.5."""
-    return _choices(config)["weight_decay_exponent"].source is _Source.LEGACY
+    return dict(_origin_of(config).given)
 
 
 def with_implied_settings(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -570,11 +499,9 @@ def require(config: Any, name: str, holds: bool, allowed: str) -> None:
 
 def config_to_dict(config: SyncerConfig) -> dict[str, Any]:
     """Return the settings as stored in the run's ``config.json``, with ``None`` for adaptive defaults."""
-    settings = dataclasses.asdict(config)
-    values = {name: None if isinstance(value, DefaultNumber) else value for name, value in settings.items()}
-    legacy = [name for name, choice in _choices(config).items() if choice.source is _Source.LEGACY]
-    not_given = sorted(values.keys() - given_settings(config))
-    return {**values, NOT_GIVEN: not_given, LEGACY: legacy, REVISION: config.revision}
+    values = {name: getattr(config, name) for name in DEFAULTS}
+    unset = {name: None for name in _STORED_AS_NONE if config.is_automatic(name)}
+    return {**values, **unset, NOT_GIVEN: sorted(values.keys() - given_settings(config))}
 
 
 def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
@@ -583,51 +510,29 @@ def config_from_dict(values: Mapping[str, Any]) -> SyncerConfig:
 
 
 def _settings_in(values: Mapping[str, Any]) -> dict[str, Any]:
-    if unknown := values.keys() - {*DEFAULTS, NOT_GIVEN, LEGACY, REVISION}:
+    if unknown := values.keys() - {*DEFAULTS, NOT_GIVEN}:
         raise ConfigError(f"unknown setting {sorted(unknown)[0]!r}; known are {', '.join(sorted(DEFAULTS))}.")
     return {name: value for name, value in values.items() if name in DEFAULTS and value is not None}
 
 
 def config_from_stored(values: Mapping[str, Any]) -> SyncerConfig:
-    """Create a config from the settings that any release stored. Each keeps its value, even if its default changed."""
-    for key in (NOT_GIVEN, LEGACY):
-        if not isinstance(values.get(key, []), list):
-            raise ConfigError(f"{key} must be a list of settings, not {values[key]!r}.")
-    revision = values.get(REVISION, 1)
-    if revision not in range(1, NEWEST_REVISION + 1):
-        raise ConfigError(f"{REVISION} must be between 1 and {NEWEST_REVISION}, not {revision!r}.")
-    settings = with_implied_settings(_settings_in(values))  # a run that predates outer_boost has none
-    if NOT_GIVEN in values and LEGACY in values:
-        not_given, legacy = values[NOT_GIVEN], values[LEGACY]
-    else:
-        not_given, legacy = _upgrade(settings, values.get(NOT_GIVEN, []))
-    preset = PRESETS.get(settings.get("preset", ""), {})
-    choices = {REVISION: _Choice(revision, _Source.DERIVED)}
-    for name in DEFAULTS:
-        default = _without_marker(name, DEFAULTS[name])
-        value, source = _read_argument(name, settings.get(name, default))
-        if name in legacy:
-            source = _Source.LEGACY
-        elif name in not_given or (name == "damping" and name not in settings):  # which release 0.13 added
-            source = _Source.DEFAULT if _is_equal(value, default) and name not in preset else _Source.DERIVED
-        choices[name] = _Choice(value, source)
-    return _from_choices(choices)
+    """Create a config from stored settings. Each keeps its value, even if its default has changed."""
+    not_given = values.get(NOT_GIVEN, [])
+    if not isinstance(not_given, list):
+        raise ConfigError(f"{NOT_GIVEN} must be a list of settings, not {not_given!r}.")
+    stored = _settings_in(values)
+    given = _explicit({name: value for name, value in stored.items() if name not in not_given})
+    return _from_origin(_Origin(given, DEFAULTS | with_implied_settings(stored)))
 
 
-def _upgrade(settings: Mapping[str, Any], not_given: list[str]) -> tuple[list[str], list[str]]:
-    """Return the lists ``NOT_GIVEN`` and ``LEGACY`` for settings that a release up to 0.6 stored."""
-    if any(name not in MAY_CHANGE for name in not_given):  # 0.6 started the run, as opposed to only resuming it
-        return not_given, []
-    legacy = ["weight_decay_exponent"]
-    if "sync_every" not in settings and "sync_every" not in not_given:
-        legacy.append("sync_every")  # merges early, but does not adapt to the links
-    # Earlier releases did not record what was given, so assume that these values were not.
-    presumed = {"outer_lr": 1.0, **IMPLIED_BY_OUTER_SETTINGS, **PRESETS.get(settings.get("preset", ""), {})}
-    return not_given + [name for name, value in presumed.items() if settings.get(name) == value], legacy
+def with_given(config: SyncerConfig, **given: Any) -> SyncerConfig:
+    """Return ``config`` with more explicit settings. Unlike `dataclasses.replace`, this fixes an unchanged one too."""
+    return _from_origin(_change(_origin_of(config), given))
 
 
 def copy_settings(config: SyncerConfig, source: SyncerConfig, names: Iterable[str], **given: Any) -> SyncerConfig:
     """Return ``config`` with the named settings of ``source``, which stay automatic if they are, and with ``given``."""
-    copied = {name: _choices(source)[name] for name in names}
-    explicit = {name: _read_argument(name, DEFAULTS[name] if value is None else value) for name, value in given.items()}
-    return _from_choices(_choices(config) | copied | explicit)
+    copied = {name: getattr(source, name) for name in names}
+    kept = {name: value for name, value in given_settings(config).items() if name not in copied}
+    taken = {name: value for name, value in given_settings(source).items() if name in copied}
+    return _from_origin(_change(_Origin(kept | taken, {**_origin_of(config).resolved, **copied}), given))

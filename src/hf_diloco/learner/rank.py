@@ -310,10 +310,7 @@ class Rank:
         if self._welcome is None:
             if welcome.legacy_digest:
                 self._check_legacy_digest(welcome.legacy_digest)
-            self._scaling.begin(
-                welcome.weight_decay_factor, legacy_decay=welcome.legacy_decay, legacy_beta=welcome.legacy_beta
-            )
-            self.optimizer_state.legacy_beta = welcome.legacy_beta
+            self._scaling.begin(welcome.weight_decay_factor)
         self._welcome, self._fragments = welcome, fragments
         self.position.begin(self._welcome)
         self._ranks.expect(

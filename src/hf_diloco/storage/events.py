@@ -12,6 +12,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
 from hf_diloco.algorithm.damping import Damping
+from hf_diloco.algorithm.rules import ARITHMETIC_VERSION
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.leases.quarantine import Skipped
 from hf_diloco.errors import DiLoCoError
@@ -45,6 +46,7 @@ class Start(Event, kw_only=True, tag="start"):
     incarnation: int = 1  # counts the syncer processes of the run
     address: str = ""
     config: dict[str, Any] = field(default_factory=dict)
+    arithmetic_version: int = ARITHMETIC_VERSION
     run_date: str | None = None  # the day on which the run began, for chat templates; None if unknown
 
 
@@ -109,7 +111,6 @@ class Participant(Struct, kw_only=True):
     diverged_at: int | None = None  # see `messages.Update`
     learning_rate: float | None = None
     wire_format: str = ""  # empty for the run's setting
-    discount: float = 1.0  # included in `weight`; below 1 only in release 0.6.0
     examples: int = 0
 
     @property
@@ -424,15 +425,9 @@ KINDS: dict[str, type[Event]] = {str(kind.__struct_config__.tag): kind for kind 
 
 def to_line(event: Event) -> dict[str, Any]:
     """Convert an event to a JSON-serializable dict. The timestamp is omitted because it is set on writing."""
-    line: dict[str, Any] = msgspec.to_builtins(event, enc_hook=_plain_int)
+    line: dict[str, Any] = msgspec.to_builtins(event)
     del line["seconds"]
     return line
-
-
-def _plain_int(value: object) -> int:
-    if isinstance(value, int):  # settings mark their defaults with a subclass
-        return int(value)
-    raise NotImplementedError(f"{type(value).__name__} cannot be written to the event tape")
 
 
 def from_line(line: Line, where: str = "The event tape") -> Event:

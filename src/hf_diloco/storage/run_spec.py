@@ -11,8 +11,7 @@ from typing import Any
 import msgspec
 
 from hf_diloco.core.fragments import FragmentLayout, most_fragments
-from hf_diloco.core.revisions import REVISIONS
-from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, has_legacy_decay
+from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict, with_given
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import UNLIMITED, DataPlan
 from hf_diloco.protocol.length import Epochs, LoopSteps, RecipeSteps, RunLength, Steps, Tokens, Unit
@@ -63,7 +62,7 @@ class RunSpec:
                 "syncer`."
             )
         layout = layout_of(config, dict(hello.shapes), hello.adapters, hello.size_factor)
-        resolved = dataclasses.replace(
+        resolved = with_given(
             config,
             num_fragments=layout.num_fragments,
             total_steps=total_steps,
@@ -203,8 +202,6 @@ class RunSpec:
             local_mix=config.local_mix,
             weight_decay_factor=config.weight_decay_factor,
             probe_bytes=math.ceil(probe_bytes(self.hello.num_parameters) / self.hello.size_factor),
-            legacy_decay=has_legacy_decay(config),
-            legacy_beta=not REVISIONS[config.revision].rescales_second_moment,
             save_every=config.save_every,
             data=plan,
             syncer_shards=config.syncer_shards,
@@ -257,9 +254,8 @@ def layout_of(
         if config.preset != "paper":
             num_parameters = round(size_factor * sum(math.prod(shape) for shape in shapes.values()))
             num_fragments = min(num_fragments, num_parameters // _MIN_FRAGMENT_PARAMETERS)
-            if REVISIONS[config.revision].splits_small_models:
-                num_small = min(num_parameters // _MIN_SMALL_FRAGMENT_PARAMETERS, _MAX_SMALL_FRAGMENTS)
-                num_fragments = max(num_fragments, num_small)
+            num_small = min(num_parameters // _MIN_SMALL_FRAGMENT_PARAMETERS, _MAX_SMALL_FRAGMENTS)
+            num_fragments = max(num_fragments, num_small)
         num_needed = max(config.syncer_shards, min_num_fragments(shapes.values(), size_factor))
-        num_fragments = min(max(int(num_fragments), num_needed), most_fragments(shapes))
+        num_fragments = min(max(num_fragments, num_needed), most_fragments(shapes))
     return FragmentLayout.build(shapes, num_fragments, adapters=adapters)

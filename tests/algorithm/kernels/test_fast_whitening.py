@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 import torch
-from support.merge_scenarios import stored
 
 from hf_diloco.algorithm import whitening as reference
 from hf_diloco.algorithm.damping import Damping
@@ -13,6 +12,7 @@ from hf_diloco.algorithm.kernels.inverse import negative_inverse_
 from hf_diloco.algorithm.kernels.pool import Pool
 from hf_diloco.algorithm.kernels.products import CHUNK, Codes, add_product_
 from hf_diloco.core.fragments import FragmentLayout
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.messages import Shares, Version
 from hf_diloco.storage.global_model.state import GlobalState
 
@@ -154,17 +154,16 @@ def test_width_of_8192_with_the_worst_condition(rank):
     assert (found - gain * matrix).norm() < 0.15 * matrix.norm()
 
 
-@pytest.mark.parametrize(
-    ("revision", "has_avx2", "is_quantized"), [(4, True, False), (5, False, False), (5, True, True)]
-)
-def test_stored_runs_and_other_processors_whiten_in_fp32(monkeypatch, revision, has_avx2, is_quantized):
-    def step(revision):
-        state = GlobalState(FragmentLayout.build({"weight": (64, 96)}, 1), stored(revision))
-        state.arithmetic = fused.FusedArithmetic(Pool(1))
+@pytest.mark.parametrize(("has_avx2", "name"), [(False, "fused-1-fp32"), (True, "fused-1")])
+def test_name_tells_whether_the_processor_whitens_in_fp32(monkeypatch, has_avx2, name):
+    def step(arithmetic):
+        state = GlobalState(FragmentLayout.build({"weight": (64, 96)}, 1), SyncerConfig())
+        state.arithmetic = arithmetic
         state.merge(0, update(64, 96).flatten(), Version(1, 24), {0: ""}, Shares(4), damping=Damping(0.5, 64))
         return state.values[0]
 
     monkeypatch.setattr(fused, "has_avx2", lambda: has_avx2)
-    found, expected = step(revision), step(4)
-    assert torch.equal(found, expected) != is_quantized
+    arithmetic = fused.FusedArithmetic(Pool(1))
+    found, expected = step(arithmetic), step(fused.FusedArithmetic(Pool(1), may_quantize=False))
+    assert (arithmetic.name, torch.equal(found, expected)) == (name, not has_avx2)
     assert (found - expected).norm() < 0.05 * expected.norm()

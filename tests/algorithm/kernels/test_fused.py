@@ -210,7 +210,7 @@ def run_merges(arithmetic, config, learner_counts=(3, 1, 2, 3)):
     "options",
     [
         *({"wire_format": name} for name in WIRE_FORMATS),
-        *({"merge": rule} for rule in MERGE_RULES[2:]),
+        *({"merge": rule} for rule in MERGE_RULES),
         {"preset": "paper", "wire_format": "fp32"},
         {"outer_momentum": 0, "outer_lr": 1, "outer_boost": 1},
     ],

@@ -14,13 +14,15 @@ from hf_diloco.errors import ConfigError, UnsupportedError
 
 pytestmark = pytest.mark.fast
 
+FUSED = "fused-1" if compiler.has_avx2() else "fused-1-fp32"
+
 
 @pytest.mark.parametrize(
     ("mode", "size", "name"),
     [
         ("", MIN_FUSED_VALUES - 1, "tensor"),
-        ("", MIN_FUSED_VALUES, "fused-1"),
-        ("always", 1, "fused-1"),
+        ("", MIN_FUSED_VALUES, FUSED),
+        ("always", 1, FUSED),
         ("never", MIN_FUSED_VALUES, "tensor"),
     ],
 )
@@ -31,7 +33,8 @@ def test_kernel_selection_depends_on_mode_and_size(monkeypatch, mode, size, name
 
 def test_recorded_names_are_resolved_in_any_mode(monkeypatch):
     monkeypatch.setenv("HF_DILOCO_KERNELS", "never")
-    assert [recorded_arithmetic(name).name for name in ("tensor", "fused-1")] == ["tensor", "fused-1"]
+    found = [recorded_arithmetic(name).name for name in ("tensor", "fused-1", "fused-1-fp32")]
+    assert found == ["tensor", FUSED, "fused-1-fp32"]
     with pytest.raises(UnsupportedError, match="unknown arithmetic 'fused-99'"):
         recorded_arithmetic("fused-99")
 

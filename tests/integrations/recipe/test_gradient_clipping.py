@@ -28,7 +28,6 @@ class Norms(TrainerCallback):
     ("settings", "optim", "expected"),
     [
         ({}, "adamw_torch", [0.02, 0.04]),
-        ({"merge": "balanced"}, "adamw_torch", [0.02, 0.04]),
         ({}, "sgd", [0.01, 0.01]),
         ({"outer_lr": 0.7}, "adamw_torch", [0.01, 0.01]),
     ],

@@ -90,7 +90,7 @@ class Oracle:
         for open_round in self.rounds.open_rounds.opened.values():
             if open_round.collecting:  # a final round may not have asked any learner yet
                 self._round(open_round.id, open_round.fragment_index)
-        assert len(self.rounds.open_rounds.opened) <= SyncerConfig.max_open_rounds
+        assert len(self.rounds.open_rounds.opened) <= SyncerConfig().max_open_rounds
         assert {r.id for r in self.rounds.open_rounds.opened.values() if r.collecting} == self.collecting.keys()
 
     def _observe(self, who: int, message: ms.Message) -> bool:

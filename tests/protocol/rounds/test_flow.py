@@ -11,7 +11,7 @@ from rounds_learner import Speed, make_hello
 from rounds_world import World
 from test_rounds_properties import check_world, faults, relaxed, worlds
 
-from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
+from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.protocol.syncer.transfers import flow
 from hf_diloco.storage.run_spec import RunSpec, layout_of
 
@@ -80,16 +80,14 @@ def test_small_models_get_fewer_fragments(millions, given, num_fragments):
     assert layout.num_fragments == num_fragments
 
 
-@pytest.mark.parametrize(("num_rows", "revision", "expected"), [(255, 3, 1), (256, 3, 2), (512, 3, 4), (512, 2, 1)])
-def test_only_new_runs_get_a_few_small_fragments(num_rows, revision, expected):
-    config = config_from_stored(config_to_dict(SyncerConfig()) | {"revision": revision})
-    assert layout_of(config, {"weight": (num_rows, 1024)}).num_fragments == expected
+@pytest.mark.parametrize(("num_rows", "expected"), [(255, 1), (256, 2), (512, 4)])
+def test_small_model_gets_a_few_small_fragments(num_rows, expected):
+    assert layout_of(SyncerConfig(), {"weight": (num_rows, 1024)}).num_fragments == expected
 
 
 def test_old_run_without_size_limit_keeps_its_layout():
     with patch.object(flow, "MAX_FRAGMENT_BYTES", 1 << 60):
         stored = RunSpec.from_first(SyncerConfig(total_steps=1), 0, replace(make_hello("a"), shapes=SHAPES)).to_dict()
-    del stored["hello"]["apply_lag_steps"]
     assert RunSpec.from_dict(stored).layout.num_fragments == 24
 
 

@@ -455,7 +455,7 @@ def test_zero_step_time_does_not_raise():
     syncer.now = 5.0
     syncer.answer(0, round).merge_all().acknowledge(0)
     syncer.step(0, 9, step_seconds=5e-324)
-    assert len(syncer.rounds.open_rounds.opened) <= SyncerConfig.max_open_rounds
+    assert len(syncer.rounds.open_rounds.opened) <= SyncerConfig().max_open_rounds
 
 
 def test_learner_whose_eviction_is_undone_learns_that_its_update_was_merged():

@@ -197,7 +197,7 @@ def test_number_of_open_rounds_is_limited():
     syncer.now += 30.0
     finish_round(syncer, next(iter(syncer.rounds.open_rounds.opened)), [0])
     syncer.step(0, 24)
-    assert len(syncer.rounds.open_rounds.opened) == SyncerConfig.max_open_rounds
+    assert len(syncer.rounds.open_rounds.opened) == SyncerConfig().max_open_rounds
 
 
 # Status

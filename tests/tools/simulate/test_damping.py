@@ -10,7 +10,6 @@ import torch
 
 from hf_diloco import SyncerConfig
 from hf_diloco.algorithm.damping import Damping
-from hf_diloco.core.settings import config_from_stored, config_to_dict
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.schedule import Schedule, StepSpec
 from hf_diloco.syncer.merge import updates
@@ -66,9 +65,8 @@ class Wandering:
 
 
 class Run(VirtualRun):
-    def __init__(self, *sizes, num_learners=4, step_seconds=1.0, stands_for=None, revision=5, model=(), **settings):
+    def __init__(self, *sizes, num_learners=4, step_seconds=1.0, stands_for=None, model=(), **settings):
         config = SyncerConfig(**{"total_steps": NUM_STEPS, "sync_every": INTERVAL, "num_fragments": 2} | settings)
-        config = config_from_stored(config_to_dict(config) | {"revision": revision})
         models = [Wandering(seed, sizes, **dict(model)) for seed in range(num_learners)]
         self.models = models
         self.factors = models[0].factors
@@ -93,23 +91,11 @@ class Run(VirtualRun):
         return [merge["damping"][1] for merge in self.merges if merge.get("damping")]
 
 
-@pytest.mark.parametrize(
-    ("revision", "size", "factors"),
-    [
-        *((5, size, [1]) for size in (0.003, 0.023)),
-        (5, 0.029, [0.841]),
-        (5, 0.04, [0.707]),
-        (5, LARGE, [0.5]),
-        (4, LARGE, [0.5]),
-        *((3, size, [1]) for size in (0.003, 0.05)),
-        (3, 0.064, [0.5, 0.595]),  # This asks for 0.56, which is within the hysteresis of two levels.
-        (3, LARGE, [0.5]),
-    ],
-)
-def test_rate_falls_only_for_large_updates(revision, size, factors):
-    run = Run(size, revision=revision).finished()
-    assert min(run.factors) == run.factors[-1] in factors
-    assert bool(run.block_rows) == bool(run.status.damping) == (factors != [1])
+@pytest.mark.parametrize(("size", "factor"), [(0.003, 1), (0.023, 1), (0.029, 0.841), (0.04, 0.707), (LARGE, 0.5)])
+def test_rate_falls_only_for_large_updates(size, factor):
+    run = Run(size).finished()
+    assert min(run.factors) == run.factors[-1] == factor
+    assert bool(run.block_rows) == bool(run.status.damping) == (factor != 1)
     assert run.status.merges_damped == len(run.block_rows)
 
 
@@ -153,7 +139,6 @@ def test_last_learner_returns_to_its_own_rate():
 @pytest.mark.parametrize(
     "options",
     [
-        {"revision": 2},
         {"outer_boost": 1.0},
         {"merge": "rms", "outer_lr": 0.9},
         {"merge": "rms", "outer_momentum": 0.5},
@@ -165,7 +150,7 @@ def test_last_learner_returns_to_its_own_rate():
     ],
     ids=str,
 )
-def test_stored_runs_explicit_settings_and_other_models_are_not_damped(options):
+def test_explicit_settings_and_other_models_are_not_damped(options):
     run = Run(LARGE, num_learners=2, **options).finished()
     assert (set(run.factors), run.block_rows, run.status.damping) == ({1}, [], None)
 

@@ -197,14 +197,6 @@ def test_digest_mismatch_is_reported(run):
         replay(tape)
 
 
-@pytest.mark.parametrize("is_current", [True, False])
-def test_learners_are_reseeded_only_if_they_were_when_recorded(run, is_current):
-    tape = [{key: line[key] for key in line if is_current or key != "arithmetic"} for line in run[0]]
-    recording = Recording(tape)
-    assert recording.processes[0][0].is_reseeded is is_current
-    assert {cut.arithmetic for merge in recording.merges for cut in merge.cuts} == {"tensor"}
-
-
 def test_version_that_was_pending_at_a_reconnect_is_applied_at_its_reported_step(run):
     tape = list(run[0])
     join = next(line for line in tape if line["kind"] == "join" and line["learner_id"] == 0)

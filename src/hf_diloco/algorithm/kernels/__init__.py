@@ -50,7 +50,7 @@ def arithmetic_for(role: Role, num_values: int) -> Arithmetic:
     count = num_threads(role)
     if mode == "never" or (mode == "auto" and num_values < MIN_FUSED_VALUES) or _load_error() is not None:
         return Arithmetic()
-    return _fused(count)
+    return _fused(count, may_quantize=True)
 
 
 def check_environment() -> None:
@@ -66,8 +66,8 @@ def recorded_arithmetic(name: str) -> Arithmetic:
         return Arithmetic()
     if (error := _load_error()) is not None:
         raise UnsupportedError(f"The run merged with compiled kernels, which cannot load: {error}. Reinstall llvmlite.")
-    fused = _fused(num_threads("syncer"))
-    if name != fused.name:
+    fused = _fused(num_threads("syncer"), may_quantize=not name.endswith("-fp32"))
+    if name not in (fused.name, type(fused).name):  # Without AVX2, only a damped merge gives other bits.
         raise UnsupportedError(f"The run merged with the unknown arithmetic {name!r}. Upgrade hf-diloco.")
     return fused
 
@@ -104,10 +104,10 @@ def _mode() -> str:
 
 
 @functools.cache
-def _fused(count: int) -> Arithmetic:
+def _fused(count: int, *, may_quantize: bool) -> Arithmetic:
     from hf_diloco.algorithm.kernels.fused import FusedArithmetic
 
-    return FusedArithmetic(Pool(count))
+    return FusedArithmetic(Pool(count), may_quantize=may_quantize)
 
 
 @functools.cache

@@ -108,12 +108,19 @@ class FusedArithmetic(Arithmetic):
     """An ``Arithmetic`` implementation that runs compiled, multi-threaded kernels on CPU tensors.
 
     The methods used by learners match the PyTorch implementation bitwise. The syncer's methods may round differently.
+
+    Args:
+        pool: The threads that run the kernels.
+        may_quantize: Whether whitening uses 8-bit products if the CPU has AVX2. The :attr:`name` tells if it does.
     """
 
     name = "fused-1"
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: Pool, *, may_quantize: bool = True) -> None:
         self._pool = pool
+        self._whitens_in_8_bits = may_quantize and has_avx2()
+        if not self._whitens_in_8_bits:
+            self.name += "-fp32"
 
     @exact_denormals()
     def encode_difference(self, left: Tensor, right: Tensor, wire_format: str) -> Tensor:
@@ -187,15 +194,15 @@ class FusedArithmetic(Arithmetic):
         fragment: Fragment,
         wire_format: str,
         min_gain: float = 0.0,
-        skipped: Container[str] | None = None,
+        skipped: Container[str] = (),
     ) -> None:
         assert step.is_contiguous()
         assert step.dtype == torch.float32
         batches = [*orthogonalize.batches(step, fragment, _TASK_VALUES, _MIN_TASK_BLOCKS, skipped)]
         run_tasks(functools.partial(_equalize_, wire_format=wire_format, min_gain=min_gain), batches, self._pool.map)
 
-    def whiten_(self, step: Tensor, fragment: Fragment, damping: Damping, *, may_quantize: bool = False) -> None:
-        if may_quantize and has_avx2():
+    def whiten_(self, step: Tensor, fragment: Fragment, damping: Damping) -> None:
+        if self._whitens_in_8_bits:
             whitening.whiten_(step, fragment, damping, self._pool)
         else:
             whiten_(step, fragment, damping, self._pool.map)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import statistics
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
@@ -54,12 +53,14 @@ class Rule(ABC):
 
     accumulation: ClassVar[str]  # how merge.py combines the updates of a round
     description: ClassVar[str | None] = None  # for the model card, if the name does not suffice
-    notice: ClassVar[str | None] = None  # replaces the name when a run starts
     clips_together: ClassVar[bool] = False  # Learners clip their gradients as for the combined batch (clipping.py).
-    keeps_gradient_norm: ClassVar[bool] = False  # That clipping keeps a gradient's length when learners join or leave.
     lengthens_memory: ClassVar[bool] = False  # Learners raise Adam's second beta (batch_scaling.py).
     damps: ClassVar[bool] = False  # Learners lower their rate by `rate_factor`.
-    first_rate_factor: ClassVar[float] = 1.0  # They begin to do so when it falls below this.
+
+    @classmethod
+    def orthogonalizes(cls, *_: object) -> bool:
+        """Return whether a merge of several learners takes the time of an orthogonalization."""
+        return cls.damps
 
     def __init__(self, fragment: Fragment, layout: FragmentLayout, config: SyncerConfig) -> None:
         self.fragment = fragment
@@ -79,11 +80,6 @@ class Rule(ABC):
     def rate_factor(cls, size: float) -> float:
         """Return the factor for the learners' rate, if their updates have this :meth:`size` at the script's rate."""
         return 1.0
-
-    @classmethod
-    def orthogonalizes(cls, config: SyncerConfig, parameter_names: Iterable[str]) -> bool:
-        """Return whether a merge of several learners takes the time of an orthogonalization."""
-        return False
 
     def size(self, update: MergedUpdate, context: Context) -> float | None:
         """Return the size of an update relative to the weights, or None if the rule does not follow it."""

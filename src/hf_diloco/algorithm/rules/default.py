@@ -24,21 +24,16 @@ would gain more from its lower noise than the merge does, so the boost and the m
 With much noise, a learner leaves the region in which its gradients also hold for the others. It is *damped*: it lowers
 its rate, and the equalization makes up for that in the weak directions of D, whose noise the merge has reduced.
 
-benchmarks/quality/grid.py chose the constants. To try a variant, edit this file. Stored runs replay only with the code
-that they were trained with, so a released change needs a new revision (core/revisions.py), and moves the previous rule
-to retired.py.
+benchmarks/quality/grid.py chose the constants. To try a variant, edit this file.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.rules.base import Context, OuterStep, Rule
-from hf_diloco.core.revisions import REVISIONS
-from hf_diloco.core.settings import SyncerConfig
 
 if TYPE_CHECKING:
     from hf_diloco.algorithm.merged_update import MergedUpdate
@@ -65,7 +60,6 @@ class DefaultRule(Rule):
     accumulation = "rms"
     description = "average in which each row keeps its typical length (rms)"
     clips_together = True
-    keeps_gradient_norm = True
     lengthens_memory = True
     damps = True
 
@@ -73,10 +67,6 @@ class DefaultRule(Rule):
     def rate_factor(cls, size: float) -> float:
         """Return c'. The protocol rounds it to discrete levels, and keeps it above 1 / √M."""
         return max(math.sqrt(UNDAMPED_SIZE / max(size, UNDAMPED_SIZE)), MIN_RATE_FACTOR)
-
-    @classmethod
-    def orthogonalizes(cls, config: SyncerConfig, parameter_names: Iterable[str]) -> bool:
-        return True
 
     def size(self, update: MergedUpdate, context: Context) -> float:
         """Return the size of the noise in an update, at the rate that the learners really had."""
@@ -118,8 +108,7 @@ class DefaultRule(Rule):
         else:
             # An average direction gains up to c^-1.25, and a dominant one c^1.25.
             rate_factor, block_rows = context.damping
-            may_quantize = REVISIONS[self.config.revision].whitens_in_8_bits
-            update.whiten(Damping(rate_factor**WHITENING_POWER, block_rows), may_quantize=may_quantize)
+            update.whiten(Damping(rate_factor**WHITENING_POWER, block_rows))
             update.scale_vectors(1 / rate_factor)
 
     def _momentum(self, rate_factor: float, context: Context) -> float:

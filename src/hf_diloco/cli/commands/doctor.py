@@ -16,7 +16,7 @@ from rich.filesize import decimal
 
 import hf_diloco
 from hf_diloco.config import DiLoCoPlugin, split_address
-from hf_diloco.core.settings import DEFAULT_SYNC_EVERY, SyncerConfig
+from hf_diloco.core.settings import DEFAULTS, SyncerConfig
 from hf_diloco.errors import DiLoCoError, LearnerRefusedError
 from hf_diloco.launcher.commands import as_flags
 from hf_diloco.links.port.address_file import ADDRESS_FILE_VARIABLE, published_address
@@ -184,7 +184,7 @@ def _plan_settings(status: Status) -> dict[str, Any]:
         # A syncer waits for one learner by default, which says nothing about how many will join.
         "num_learners": num_learners if num_learners > 1 else None,
         # An explicit interval would leave the more frequent early merges of the default out of the estimate.
-        "sync_every": None if status.sync_every == DEFAULT_SYNC_EVERY else status.sync_every,
+        "sync_every": None if status.sync_every == DEFAULTS["sync_every"] else status.sync_every,
         "num_fragments": status.num_fragments,
         "wire_format": status.wire_format,
         "syncer_shards": status.syncer_shards,

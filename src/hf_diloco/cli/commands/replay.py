@@ -126,22 +126,18 @@ class _Learners:
             "HF_DILOCO_TOKEN_FILE": str(directory.token),
             "HF_DILOCO_NUM_SHARDS": str(recording.config.num_shards or len(launchers)),
         }
-        self._recorded = {learner_id: iter(processes) for learner_id, processes in recording.processes.items()}
         self._children: dict[int, Child] = {}
         self._num_started = 0
 
     def start(self, learner_id: int) -> None:
-        from hf_diloco.learner.randomness import REPLAY_KEEPS_SEED  # loads torch
-
         self._num_started += 1
         launcher = self._launchers[learner_id]
         join = {"HF_DILOCO_SYNCER": self._links.address, "HF_DILOCO_LEARNER_ID": str(learner_id)}
-        seeding = {} if next(self._recorded[learner_id]).is_reseeded else {REPLAY_KEEPS_SEED: "1"}
         self._children[learner_id] = Child(
             f"Learner {learner_id}",
             [sys.executable, *launcher.command(self._script)],
             self._directory.logs / f"{self._num_started:03d}-learner-{learner_id}.log",
-            {**self._shared, **join, **seeding, **launcher.environment},
+            {**self._shared, **join, **launcher.environment},
             grace_seconds=0.0,
         )
 

@@ -112,7 +112,7 @@ def _whole(norm: Tensor) -> Tensor:
 
 @torch.no_grad()
 def _correct(weights: list[Tensor], history: CombinedClipping, norm: Tensor, limit: float, schedule: Schedule) -> None:
-    factor = history.correction(norm, limit, schedule.num_clipped_together, keeps_norm=schedule.keeps_gradient_norm > 0)
+    factor = history.correction(norm, limit, schedule.num_clipped_together)
     for weight in weights:
         gradient = weight.grad.to_local() if isinstance(weight.grad, DTensor) else weight.grad
         if gradient is not None:

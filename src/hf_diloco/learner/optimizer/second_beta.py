@@ -41,13 +41,9 @@ class RaisedBeta:
     """Raises Adam's second beta for one step, and keeps any change that the optimizer itself makes to the betas.
 
     A group whose state cannot be rescaled, for example because it is paged, waits for the bias correction to end.
-
-    Attributes:
-        rescales: Whether the second moment follows the beta. It does not in the runs of release 0.13.
     """
 
     def __init__(self, optimizer: Any) -> None:
-        self.rescales = True
         self._optimizer = optimizer
         self._is_scalable = is_scalable(optimizer)
         self._changes: list[_Change] = []
@@ -58,7 +54,7 @@ class RaisedBeta:
         setattr(self._optimizer, _NUM_STEPS, num_steps + 1)
         if memory_factor == 1 or not self._is_scalable:
             return
-        is_rescaled = self.rescales and num_steps < NUM_RESCALED_STEPS
+        is_rescaled = num_steps < NUM_RESCALED_STEPS
         for group in self._optimizer.param_groups:
             betas = group.get("betas")
             # A tensor is left alone, because reading it might wait for the device.

@@ -51,7 +51,6 @@ class OptimizerState:
         origin: A message that says how they have started mid-run, or an empty string.
         num_bytes: The size of a summary, or 0 if these optimizers have none.
         step_examples: The examples of a whole step of the script, or 0 if unknown. Only rank 0 needs it.
-        legacy_beta: Whether summaries ignore a raised second beta, as in the runs of release 0.13.
     """
 
     def __init__(
@@ -74,7 +73,6 @@ class OptimizerState:
         self.found_summary_inflated = False
         self.origin = ""
         self.step_examples = 0
-        self.legacy_beta = False
         self._conditions = GradientConditions()
         self._num_steps = self._num_inherited_steps = 0
         self._offered: Tensor | None = None
@@ -148,7 +146,7 @@ class OptimizerState:
             return
         self._num_steps += 1
         latest = self._conditions_of(schedule, max_norm)
-        beta2 = self._beta2 if self.legacy_beta else raised_beta(self._beta2, schedule.memory_factor)
+        beta2 = raised_beta(self._beta2, schedule.memory_factor)
         weight = (1 - beta2) / (1 - beta2 ** (self._num_inherited_steps + self._num_steps))
         self._conditions = latest if self._num_steps == 1 else self._conditions.followed_by(latest, weight)
         if self._pending is not None:

@@ -45,16 +45,15 @@ class StepScaling:
         self._undamped_rate: float | None = None  # of the current step
         self._has_warned = False
 
-    def begin(self, decay_factor: float, *, legacy_decay: bool = False, legacy_beta: bool = False) -> None:
+    def begin(self, decay_factor: float) -> None:
         """Start scaling the optimizer's steps, with the decay factor that applies until the first schedule."""
         self.schedule = Schedule(decay_factor=decay_factor)
-        self._raised_beta.rescales = not legacy_beta
         optimizer = self._optimizer
         if not hasattr(optimizer, "param_groups"):
             return
         momentum = MomentumScaling(optimizer)
         self._during_steps(self._make_hidden_changes, self._undo_hidden_changes, is_innermost=True)
-        self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor, legacy=legacy_decay))
+        self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor))
         self._during_steps(self._scale_rates, lambda: restore_rates(optimizer), after=self._end_step)
         self._during_steps(lambda: momentum.scale(self.schedule.momentum_power), momentum.restore)
 

@@ -15,16 +15,12 @@ from torch.optim import Optimizer
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 
 
-def scale_weight_decay(
-    optimizer: Any, factor: float | Callable[[], float], *, legacy: bool = False
-) -> Callable[[], None]:
+def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> Callable[[], None]:
     """Multiply the decoupled weight decay of an Adam or Muon optimizer, and return a function that ends the scaling.
 
     The decay is only scaled inside ``optimizer.step``, so checkpoints and loggers still see the script's value.
-    A ``factor`` that is a function is called at each step. ``legacy`` selects the parameter groups as release 0.5
-    did, so that its runs resume and replay unchanged.
+    A ``factor`` that is a function is called at each step.
     """
-    groups_of = _legacy_groups if legacy else _decoupled_groups
     scaled: list[tuple[dict[str, Any], float]] = []
 
     def restore() -> None:
@@ -33,11 +29,11 @@ def scale_weight_decay(
             group["weight_decay"] = decay
 
     def scale() -> None:
-        for group in groups_of(optimizer):
+        for group in _decoupled_groups(optimizer):
             scaled.append((group, group["weight_decay"]))
             group["weight_decay"] = group["weight_decay"] * (factor() if callable(factor) else factor)
 
-    if factor == 1 or not groups_of(optimizer):
+    if factor == 1 or not _decoupled_groups(optimizer):
         return restore
     return around_steps(optimizer, before=scale, undo=restore)
 
@@ -101,10 +97,6 @@ def _decoupled_groups(optimizer: Any) -> list[dict[str, Any]]:
         return bool(is_muon_group(group) or (is_adamw if "betas" in group else is_muon))
 
     return list(filter(is_decoupled, _decaying_groups(optimizer)))
-
-
-def _legacy_groups(optimizer: Any) -> list[dict[str, Any]]:
-    return [group for group in _decaying_groups(optimizer) if "betas" in group]
 
 
 def _decaying_groups(optimizer: Any) -> list[dict[str, Any]]:

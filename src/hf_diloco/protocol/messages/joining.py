@@ -116,17 +116,13 @@ class Welcome(Stamped):
     legacy_digest: str = ""  # In a run of an earlier release, the learner compares its frozen tensors with this.
     run_key: str = ""  # This identifies the run and its length, so it changes after an extension or a rollback.
     ancestry: Ancestry = field(default_factory=Ancestry)
-    weight_decay_factor: float = (
-        1.0  # This applies until the first `SetSchedule`. See learner/optimizer/weight_decay.py.
-    )
-    legacy_decay: bool = False  # The learner scales the decay of the same optimizers as release 0.5.
+    weight_decay_factor: float = 1.0  # This applies until the first `SetSchedule`.
     total_tokens: int | None = None  # If this is set, `Schedule.progress` ends training instead of `total_steps`.
     probe_bytes: int = 0  # The learner should send probes of this size.
     has_explicit_steps: bool = False  # `total_steps` was given, instead of inferred from epochs or a scheduler.
     recipe_steps: int | None = None  # The run trains this many steps of its recipe, and ends as one by tokens does.
     has_recipe: bool = False  # The run has `recipe_learners`.
     has_peers: bool = False  # Other learners train the model too, so this one's parameters are not the global ones.
-    legacy_beta: bool = False  # The learner raises β₂ without rescaling the second moment, as release 0.13 did.
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,6 +5,7 @@
 | ``checkpoints`` | The metadata of a checkpoint, also in a mirror | ``storage/checkpoint.py`` |
 | ``settings`` | ``config.json``, and the settings in checkpoints and on the tape | ``storage/run_directory.py`` |
 | ``events`` | The lines of the event tape | ``storage/events.py`` |
+| ``arithmetic`` | Nothing, but names the release that replays an old tape | ``tools/simulate/recording.py`` |
 | ``runs``, ``scores`` | What needs the other files of a run | ``storage/saved_run.py`` |
 | ``directory`` | The small files of a run directory | Their readers |
 | ``learner_checkpoints`` | Our entries in Trainer's checkpoints | ``integrations/trainer/`` |

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from hf_diloco.storage.migrations.arithmetic import RETIRED_RULES
 from hf_diloco.storage.migrations.chain import Record, Step, migrate
 from hf_diloco.storage.migrations.settings import migrate_settings
 
@@ -16,8 +17,21 @@ def migrate_event(line: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _convert_settings(start: Record) -> None:
-    if isinstance(start.get("config"), dict):
-        start["config"] = migrate_settings(start["config"])
+    """Take the version of the arithmetic out of the settings. A retired rule keeps its name, as the tape is history."""
+    stored = start.get("config")
+    if "arithmetic_version" in start or not isinstance(stored, dict):
+        return
+    start.update(config=migrate_settings(stored), arithmetic_version=stored.get("revision", 1))
+    if stored.get("merge") in RETIRED_RULES:
+        start["config"]["merge"] = stored["merge"]
+        start["arithmetic_version"] = 0
+
+
+def _drop_replay_switches(data_join: Record) -> None:
+    """Drop the two booleans that ended a ``DataPlan``, and told a replay how earlier releases had read the data."""
+    plan = data_join.get("plan")
+    if isinstance(plan, list) and all(isinstance(switch, bool) for switch in plan[4:]):
+        del plan[4:]
 
 
 def _read_cause_from_reason(leave: Record) -> None:

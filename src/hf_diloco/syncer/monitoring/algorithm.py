@@ -54,7 +54,7 @@ def _rules(config: SyncerConfig) -> str:
 
 
 def _merges(config: SyncerConfig) -> str:
-    parts = [rule_of(config).notice or f"{config.merge} merge"]
+    parts = [f"{config.merge} merge"]
     if rule_of(config).damps and config.damping == "off":
         parts.append("no damping")
     if config.on_arrival == "overwrite":

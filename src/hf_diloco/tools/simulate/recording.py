@@ -8,17 +8,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from msgspec import UNSET, Struct
+from msgspec import Struct
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings
+from hf_diloco.core.settings import SyncerConfig, config_from_stored, copy_settings, with_given
 from hf_diloco.errors import DiLoCoError
 from hf_diloco.protocol.data_records import Allotment, DataPlan
 from hf_diloco.protocol.messages import Formats, Rebase, RoundId, Rounding, Shares, Version
 from hf_diloco.protocol.schedule import Schedule
 from hf_diloco.storage import events
+from hf_diloco.storage.migrations.arithmetic import require_current_arithmetic
 from hf_diloco.tools.simulate.spool import Spool, SpooledQueue
 
 # The settings that affect a merge and that a resume may change.
@@ -42,7 +43,6 @@ class Cut(_Record, frozen=True):
     norm: float = 0.0
     diverged_at: int | None = None
     wire_format: str = ""  # empty for the run's setting
-    discount: float = 1.0
 
 
 class Arrival(_Record, frozen=True):
@@ -97,7 +97,6 @@ class LearnerProcess:
     resets: deque[int] = field(default_factory=deque)  # the steps at which it reloaded the global parameters
     begins_at: int | None = None  # global step at which it started training
     has_final_parameters: bool = False  # it received the final parameters
-    is_reseeded: bool = True  # False before release 0.3.0, when all learners kept the script's seed
     data_plan: DataPlan | None = None  # None if it sampled its own data
 
     def scripted_plan(self) -> DataPlan | None:
@@ -188,6 +187,7 @@ class Recording:
         return self._recipients[fragment_index].count(*version)
 
     def _on_start(self, number: int, event: events.Start) -> None:
+        require_current_arithmetic(event.arithmetic_version)
         config = config_from_stored(event.config)
         self.run_date = event.run_date
         if self.initial[0]:  # this syncer resumes the run
@@ -214,16 +214,14 @@ class Recording:
         self.timelines[restart.fragment_index].put((restart.line, 0, 0), restart)
 
     def _on_layout(self, number: int, event: events.Layout) -> None:
-        self.config = replace(
+        self.config = with_given(
             self.config, num_fragments=event.num_fragments, total_steps=event.total_steps, num_shards=event.num_shards
         )
         if event.counts_global_steps:  # with a recipe, the explicit steps would mean those of the recipe
             self.config = replace(self.config, recipe_learners=None)
         self.timelines = [self._spool.queue(Merge | Restart) for _ in range(event.num_fragments)]
         self._recipients = [self._spool.queue(None) for _ in range(event.num_fragments)]
-        if event.shapes is UNSET:
-            raise DiLoCoError("This run cannot be replayed: it was started before hf-diloco recorded learner steps.")
-        if event.shapes is None:
+        if not isinstance(event.shapes, dict):
             self.is_simulated = True
             return
         self.layout = FragmentLayout.build(event.shapes, event.num_fragments, adapters=event.adapters)
@@ -321,9 +319,7 @@ class Recording:
                 one.norm,
                 one.diverged_at,
                 one.wire_format,
-                one.discount,
             )
-            process.is_reseeded = event.arithmetic is not None or self.is_simulated
             process.operations[index].put((*cut.anchor, number), cut)
             merge.cuts.append(cut)
         self.timelines[index].put((number, 0, 0), merge)

@@ -323,7 +323,7 @@ class Replay:
                 weight = token_weight(cut.tokens, cut.steps)
             else:
                 weight = update_weight(cut.tokens, cut.steps, is_diverged=cut.diverged_at is not None)
-            norm = self._executor.add(received, weight * cut.discount, stale_anchor=is_stale)
+            norm = self._executor.add(received, weight, stale_anchor=is_stale)
             deviations[cut.learner_id] = abs(norm - cut.norm) / (max(norm, cut.norm) or 1.0)
             updates[cut.learner_id] = update_id = received.update.update_id
             self._learners[cut.learner_id].merged.setdefault(index, []).append((merge.version, update_id))

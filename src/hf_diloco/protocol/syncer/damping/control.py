@@ -69,8 +69,7 @@ class RateLevel:
         factors = [factor or self._factor for factor in self._wanted_factors]
         wanted = statistics.median(factors)
         level = math.log(wanted, _LEVEL)
-        may_begin = self._level > 0 or wanted < self._rule.first_rate_factor
-        if may_begin and abs(level - self._level) > _HYSTERESIS:
+        if abs(level - self._level) > _HYSTERESIS:
             self._level = round(level)
 
 

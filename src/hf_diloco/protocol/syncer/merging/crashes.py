@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import DEFAULTS, SyncerConfig
 from hf_diloco.protocol.syncer.membership.members import Member, Members
 
 _TOLERATED_LOSS = 0.02
@@ -38,7 +38,7 @@ class Crashes:
         if not (self._adapts and member.can_help and member.steps > member.settled_steps):
             return
         # The learners that have just crashed too are included, so that the shares of a whole zone add up to 1.
-        fleet = [one for one in self._members.values() if one.global_step >= outer_step - SyncerConfig.sync_every]
+        fleet = [one for one in self._members.values() if one.global_step >= outer_step - DEFAULTS["sync_every"]]
         total_rate = max(sum(one.tokens_per_second for one in fleet), member.tokens_per_second)
         if total_rate:
             crash = _Crash(outer_step, member.tokens_per_second / total_rate)

@@ -33,7 +33,7 @@ class DueFragments(dict[int, int]):
         super().__init__()
         self._sync_every = config.sync_every
         self._num_fragments = config.num_fragments
-        self._has_ramp = config.merges_early
+        self._has_ramp = config.is_automatic("sync_every")
         self._has_recipe = config.recipe_learners is not None
         self._ramp_divisor = _MIN_RAMP_DIVISOR
         self.interval = float(self._sync_every)  # the current number of steps between merges of a fragment

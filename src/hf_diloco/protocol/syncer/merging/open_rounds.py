@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.core.encodings import format_of
-from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.core.settings import DEFAULTS, SyncerConfig
 from hf_diloco.protocol.damping_obstacle import DampingObstacle
 from hf_diloco.protocol.messages import (
     NO_ROUND,
@@ -384,7 +384,7 @@ class OpenRounds:
         round = queue[-1]
         transit_seconds = now - request.asked_at - update.held_seconds
         num_steps = (update.steps * member.step_seconds + transit_seconds) / self._traffic.step_seconds
-        interval = max(self._traffic.plan.interval, SyncerConfig.sync_every)
+        interval = max(self._traffic.plan.interval, DEFAULTS["sync_every"])
         diverged_at = self._shares.diverged_at(member, update, num_steps / interval)
         round.answered[member.learner_id] = request
         round.updates[member.learner_id] = replace(update, diverged_at=diverged_at)

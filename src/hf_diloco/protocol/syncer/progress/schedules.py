@@ -187,7 +187,6 @@ class Schedules:
             damping_factor=damping_factor,
             decay_factor=adaptation.decay_factor * math.pow(num_learners, -config.weight_decay_exponent),
             num_clipped_together=num_learners if rule.clips_together else 1,
-            keeps_gradient_norm=float(rule.keeps_gradient_norm and num_learners > 1),
             memory_factor=float(num_learners) if rule.lengthens_memory else 1.0,
             stands_by=float(learner_id in self._members and self._members[learner_id].stands_by),
         )

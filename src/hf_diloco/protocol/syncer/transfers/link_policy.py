@@ -17,8 +17,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from hf_diloco.core.encodings import has_original_encodings
-from hf_diloco.core.settings import WIRE_FORMATS, SyncerConfig
+from hf_diloco.core.encodings import has_paper_encodings
+from hf_diloco.core.settings import DEFAULTS, WIRE_FORMATS, SyncerConfig
 from hf_diloco.protocol.messages import Formats
 from hf_diloco.protocol.syncer.disk_policy import LARGE_MODEL_PARAMETERS
 
@@ -84,7 +84,7 @@ def finest_formats(config: SyncerConfig, num_parameters: int) -> Formats:
     """Return the formats that several learners use on unlimited links."""
     if not config.is_automatic("wire_format") or num_parameters < LARGE_MODEL_PARAMETERS:
         return Formats(config.wire_format, config.wire_format)
-    if has_original_encodings(config):  # E3M0 would raise the loss
+    if has_paper_encodings(config):  # E3M0 would raise the loss
         return Formats(config.wire_format, PRECISE_FORMAT)
     return Formats("int4", "int4")
 
@@ -157,7 +157,7 @@ def plan_links(
     upload_steps = {who: link.upload * relative_size(formats[who]) for who, link in links.items()}
     max_upload_steps = max(upload_steps[who] for who in pace_setters) + config.overlap_steps * config.num_fragments
     current_interval = max(wanted_interval or interval, min_interval)
-    max_interval = MAX_STRETCH * max(interval, SyncerConfig.sync_every)
+    max_interval = MAX_STRETCH * max(interval, DEFAULTS["sync_every"])
     uploads = {}
     for who in links:
         if who in pace_setters or (intervals[who] <= current_interval and upload_steps[who] <= max_upload_steps):

@@ -1,26 +1,19 @@
-"""Tests that new runs get the newest arithmetic, and that stored runs and the paper's preset keep theirs."""
-
-from dataclasses import replace
+"""Tests the encodings that a run publishes, and how its merges treat them."""
 
 import pytest
 import torch
-from support.merge_scenarios import stored
 
 from hf_diloco.core.fragments import FragmentLayout
-from hf_diloco.core.given_settings import changed_before_training, changed_on_resume
-from hf_diloco.core.settings import SyncerConfig, config_from_stored, config_to_dict
-from hf_diloco.errors import ConfigError
-from hf_diloco.protocol.messages import Formats, Hello, Version
+from hf_diloco.core.settings import SyncerConfig
+from hf_diloco.protocol.messages import Formats, Version
 from hf_diloco.protocol.syncer.transfers.link_policy import LinkSteps, plan_links
 from hf_diloco.storage.global_model.state import GlobalState
-from hf_diloco.storage.run_spec import RunSpec
 
 pytestmark = pytest.mark.fast
 
 SHAPE = (96, 48)
 LAYOUT = FragmentLayout.build({"embed_tokens.weight": SHAPE}, 1)
-NEW = SyncerConfig()
-OLD = config_from_stored({name: value for name, value in config_to_dict(NEW).items() if name != "revision"})
+DEFAULT = SyncerConfig()
 
 
 def normal(seed):
@@ -38,12 +31,10 @@ def merge(state, update, outer_step, wire_format="fp32"):
 @pytest.mark.parametrize(
     ("config", "wire_format", "encoding"),
     [
-        (NEW, "int4", "int4-even"),
-        (NEW, "int2", "int2"),
-        (OLD, "int4", "int4"),
-        (OLD, "int2", "int2"),
+        (DEFAULT, "int4", "int4-even"),
+        (DEFAULT, "int2", "int2"),
         (SyncerConfig(preset="paper"), "int4", "int4"),
-        (SyncerConfig.paper(), "int4", "int4"),
+        (SyncerConfig(on_arrival="overwrite"), "int4", "int4"),
     ],
 )
 def test_run_publishes_and_recovers_its_own_encoding(config, wire_format, encoding):
@@ -55,27 +46,21 @@ def test_run_publishes_and_recovers_its_own_encoding(config, wire_format, encodi
     assert torch.equal(recovered.published[0], state.published[0])
 
 
-@pytest.mark.parametrize(("config", "revision"), [(OLD, 1), (NEW, 5)])
-def test_run_keeps_its_revision_once_it_has_trained(config, revision):
-    resumed = changed_on_resume(config, {"wire_format": "auto", "merge": "auto"})
-    assert config_from_stored(config_to_dict(resumed)).revision == revision
-    assert replace(config, preset="low-bandwidth").revision == revision
-    assert changed_before_training(config, {}).revision == 5
-
-
-@pytest.mark.parametrize("revision", [0, 6, "2"])
-def test_unknown_revision_is_refused(revision):
-    with pytest.raises(ConfigError, match="revision must be between 1 and 5"):
-        config_from_stored({"revision": revision})
+def test_journal_is_decoded_whichever_encoding_the_run_now_has():
+    state, recovered = GlobalState(LAYOUT, SyncerConfig(preset="paper")), GlobalState(LAYOUT, DEFAULT)
+    merge(state, normal(0), 1, "int4")
+    difference, _ = state.payload(0, full=False)
+    assert recovered.replay(0, difference, state.versions[0], state.digests[0], {})
+    assert recovered.payload(0, full=False)[1] == "int4"
 
 
 @pytest.mark.parametrize(
     ("config", "num_parameters", "num_learners", "expected"),
     [
-        (NEW, 49_999_999, 2, ("bf16", "bf16")),
-        (NEW, 50_000_000, 2, ("int4", "int4")),
-        (NEW, 50_000_000, 1, ("bf16", "bf16")),
-        (OLD, 50_000_000, 2, ("bf16", "int8")),
+        (DEFAULT, 49_999_999, 2, ("bf16", "bf16")),
+        (DEFAULT, 50_000_000, 2, ("int4", "int4")),
+        (DEFAULT, 50_000_000, 1, ("bf16", "bf16")),
+        (SyncerConfig(on_arrival="overwrite"), 50_000_000, 2, ("bf16", "int8")),
         (SyncerConfig(wire_format="int8"), 50_000_000, 2, ("int8", "int8")),
     ],
 )
@@ -84,20 +69,17 @@ def test_formats_on_fast_links(config, num_parameters, num_learners, expected):
     assert (plan.uploads[0].wire_format, plan.download_format) == expected
 
 
-@pytest.mark.parametrize(
-    ("config", "step", "has_momentum"),
-    [(NEW, 119, False), (NEW, 120, True), (stored(3), 239, False), (stored(3), 240, True), (OLD, 80, True)],
-)
-def test_momentum_begins_after_the_early_intervals(config, step, has_momentum):
+@pytest.mark.parametrize(("step", "has_momentum"), [(119, False), (120, True)])
+def test_momentum_begins_after_the_early_intervals(step, has_momentum):
     changes = []
     for seed in (1, 2):
-        state = GlobalState(LAYOUT, config)
+        state = GlobalState(LAYOUT, DEFAULT)
         merge(state, normal(seed), step - 40)
         changes.append(merge(state, normal(0), step))
     assert torch.allclose(*changes, atol=1e-5) != has_momentum
 
 
-@pytest.mark.parametrize(("config", "is_amplified"), [(NEW, True), (OLD, False)])
+@pytest.mark.parametrize(("config", "is_amplified"), [(DEFAULT, True), (SyncerConfig(on_arrival="overwrite"), False)])
 def test_weak_directions_of_int2_updates_are_amplified(config, is_amplified):
     update = 1 + 0.2 * normal(0).flatten()
     state = GlobalState(LAYOUT, config)
@@ -107,18 +89,10 @@ def test_weak_directions_of_int2_updates_are_amplified(config, is_amplified):
 
 @pytest.mark.parametrize("wire_format", ["int4", "int2"])
 def test_untrained_rows_do_not_move(wire_format):
-    state = GlobalState(LAYOUT, NEW)
+    state = GlobalState(LAYOUT, DEFAULT)
     for number in range(1, 9):
         update = normal(number)
         update[::3] = 0
         change = merge(state, update, 24 * number, wire_format)
         assert change[1::3].any()
         assert not change[::3].any()
-
-
-@pytest.mark.parametrize(("revision", "is_legacy"), [(4, True), (5, False)])
-def test_learners_rescale_the_second_moment_since_revision_5(revision, is_legacy):
-    texts = dict.fromkeys(["incarnation", "host", "constants_digest", "library_version"], "")
-    hello = Hello(shapes=(("w", SHAPE),), total_steps=9, num_shards=None, global_step=0, held=(), **texts)
-    run_spec = RunSpec.from_first(stored(revision), 0, hello)
-    assert run_spec.welcome(1, 0).legacy_beta == is_legacy
