@@ -179,3 +179,23 @@ def test_state_that_cannot_be_rescaled_waits_for_the_end_of_the_bias_correction(
     for _ in range(NUM_RESCALED_STEPS + 2):
         optimizer.step()
     assert betas == [0.95] * (NUM_RESCALED_STEPS + 1) + [0.99]  # The hook misses the first step.
+
+
+@pytest.mark.parametrize(("num_restored", "num_rescaled"), [(NUM_RESCALED_STEPS - 3, 3), (50_000, 0)])
+def test_restored_state_is_rescaled_only_for_the_rest_of_its_bias_correction(num_restored, num_rescaled):
+    weight = torch.zeros(2, 2, requires_grad=True)
+    weight.grad = torch.ones_like(weight)
+    optimizer = torch.optim.AdamW([weight], betas=(0.9, 0.95), foreach=False)
+    optimizer.step()
+    state = optimizer.state[weight]
+    state["step"].fill_(num_restored)
+    scaling = StepScaling(optimizer)
+    scaling.begin(1.0)
+    scaling.schedule = Schedule(memory_factor=8)
+    num_writes = []
+    for _ in range(6):
+        before = state["exp_avg_sq"]._version
+        optimizer.step()
+        num_writes.append(state["exp_avg_sq"]._version - before)
+    assert sum(count > num_writes[-1] for count in num_writes) == num_rescaled
+    assert num_writes[-1] == 2, "Adam itself writes it twice"

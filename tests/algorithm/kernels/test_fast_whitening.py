@@ -167,3 +167,16 @@ def test_name_tells_whether_the_processor_whitens_in_fp32(monkeypatch, has_avx2,
     found, expected = step(arithmetic), step(fused.FusedArithmetic(Pool(1), may_quantize=False))
     assert (arithmetic.name, torch.equal(found, expected)) == (name, not has_avx2)
     assert (found - expected).norm() < 0.05 * expected.norm()
+
+
+@pytest.mark.parametrize("fault", [None, "wrong kernel", "edited reference"])
+def test_syncer_whitens_in_fp32_if_the_kernels_fail_its_startup_check(monkeypatch, caplog, fault):
+    monkeypatch.setenv("HF_DILOCO_KERNELS", "always")
+    if fault == "wrong kernel":
+        monkeypatch.setattr(whitening, "add_product_", lambda out, *_, **__: out.fill(0))
+    elif fault == "edited reference":
+        monkeypatch.setattr(reference, "RIDGE", 2 * reference.RIDGE)
+    state = GlobalState(FragmentLayout.build({"weight": (64, 96)}, 1), SyncerConfig())
+    state.compile_kernels()
+    assert state.arithmetic.name == ("fused-1-fp32" if fault else "fused-1")
+    assert ("8-bit kernels disagree" in caplog.text) == bool(fault)

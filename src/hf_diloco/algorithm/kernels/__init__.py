@@ -53,6 +53,11 @@ def arithmetic_for(role: Role, num_values: int) -> Arithmetic:
     return _fused(count, may_quantize=True)
 
 
+def unquantized_kernels() -> Arithmetic:
+    """Return the syncer's compiled kernels, with whitening in fp32."""
+    return _fused(num_threads("syncer"), may_quantize=False)
+
+
 def check_environment() -> None:
     """Validate the kernel environment variables without loading the kernels. Raises ``ConfigError`` if invalid."""
     _mode()

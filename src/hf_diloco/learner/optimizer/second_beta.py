@@ -30,6 +30,24 @@ def restart_rescaling(optimizer: Any) -> None:
     setattr(optimizer, _NUM_STEPS, 0)
 
 
+def resume_rescaling(optimizer: Any) -> None:
+    """Continue the bias correction where the state of an optimizer has left it. This may wait for the device."""
+    groups = optimizer.param_groups if is_scalable(optimizer) else ()
+    states = [state for group in filter(_has_low_beta, groups) for state in _states(optimizer, group)]
+    if states:
+        setattr(optimizer, _NUM_STEPS, min(int(state.get("step", 0)) for state in states))
+
+
+def _has_low_beta(group: dict[str, Any]) -> bool:
+    betas = group.get("betas")
+    # A tensor is left alone, because reading it might wait for the device.
+    return bool(betas and isinstance(betas[1], float) and betas[1] < MAX_RAISED_BETA)
+
+
+def _states(optimizer: Any, group: dict[str, Any]) -> list[dict[str, Any]]:
+    return [state for part in parts_of(optimizer) for state in group_states(optimizer, part, group)]
+
+
 class _Change(NamedTuple):
     group: dict[str, Any]
     original: float
@@ -56,11 +74,9 @@ class RaisedBeta:
             return
         is_rescaled = num_steps < NUM_RESCALED_STEPS
         for group in self._optimizer.param_groups:
-            betas = group.get("betas")
-            # A tensor is left alone, because reading it might wait for the device.
-            is_low = betas and isinstance(betas[1], float) and betas[1] < MAX_RAISED_BETA
-            if is_low and (not is_rescaled or self._can_rescale(group)):
-                change = _Change(group, betas[1], raised_beta(betas[1], memory_factor), is_rescaled)
+            if _has_low_beta(group) and (not is_rescaled or self._can_rescale(group)):
+                beta = group["betas"][1]
+                change = _Change(group, beta, raised_beta(beta, memory_factor), is_rescaled)
                 self._rescale(change, torch._foreach_mul_)
                 self._changes.append(change)
                 _set_second_beta(group, change.raised)
@@ -74,19 +90,16 @@ class RaisedBeta:
             # Unlike a product with the inverse, a division cancels the rounding of the factor to a 16-bit type.
             self._rescale(change, torch._foreach_div_)
 
-    def _states(self, group: dict[str, Any]) -> list[dict[str, Any]]:
-        return [state for part in parts_of(self._optimizer) for state in group_states(self._optimizer, part, group)]
-
     def _can_rescale(self, group: dict[str, Any]) -> bool:
         # The first step creates the state, and its result does not depend on the beta.
-        states = self._states(group)
+        states = _states(self._optimizer, group)
         is_on_disk = getattr(self._optimizer, "swap_optimizer", False)
         return bool(states) and all(map(second_moment_scales, states)) and not is_on_disk
 
     @torch.no_grad()
     def _rescale(self, change: _Change, operation: Any) -> None:
         by_device = defaultdict(list)
-        for state in self._states(change.group) if change.is_rescaled else ():
+        for state in _states(self._optimizer, change.group) if change.is_rescaled else ():
             for scale in second_moment_scales(state):
                 step = torch.as_tensor(state["step"])
                 by_device[step.device].append((scale, step.reshape(())))

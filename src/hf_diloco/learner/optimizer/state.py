@@ -26,7 +26,7 @@ from hf_diloco.learner.model.gathering import Gathering
 from hf_diloco.learner.model.second_moments import SecondMoments
 from hf_diloco.learner.model.stored import Stored
 from hf_diloco.learner.model.subclasses import is_finite
-from hf_diloco.learner.optimizer.second_beta import restart_rescaling
+from hf_diloco.learner.optimizer.second_beta import restart_rescaling, resume_rescaling
 from hf_diloco.learner.optimizer.warm_up import MOST_STEPS, exempt_from_warm_up, has_optimizer_state, warm_up
 from hf_diloco.learner.optimizer.weight_decay import is_muon_group, parts_of
 from hf_diloco.learner.ranks.agreement import Ranks
@@ -176,6 +176,7 @@ class OptimizerState:
             self._moments.prepend(summary, scale, num_own_steps)
             for optimizer in self._optimizers:
                 exempt_from_warm_up(optimizer, [group.options for group in self._groups])
+                resume_rescaling(optimizer)
             self._num_inherited_steps = summary.num_steps
             self._pending, self.is_new = None, False
         elif self._num_steps >= MOST_STEPS:

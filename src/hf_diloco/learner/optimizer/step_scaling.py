@@ -14,7 +14,7 @@ from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.learner.optimizer.damped_rate import DampedRate
 from hf_diloco.learner.optimizer.momentum import MomentumScaling
 from hf_diloco.learner.optimizer.script_rate import ScriptRate
-from hf_diloco.learner.optimizer.second_beta import RaisedBeta
+from hf_diloco.learner.optimizer.second_beta import RaisedBeta, resume_rescaling
 from hf_diloco.learner.optimizer.step_hooks import around_steps, change_rates, restore_rates, scheduled_rates
 from hf_diloco.learner.optimizer.weight_decay import scale_weight_decay, unwrap_optimizer
 from hf_diloco.protocol.schedule import Schedule
@@ -51,6 +51,7 @@ class StepScaling:
         optimizer = self._optimizer
         if not hasattr(optimizer, "param_groups"):
             return
+        resume_rescaling(optimizer)
         momentum = MomentumScaling(optimizer)
         self._during_steps(self._make_hidden_changes, self._undo_hidden_changes, is_innermost=True)
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor))

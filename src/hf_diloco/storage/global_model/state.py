@@ -18,7 +18,7 @@ from hf_diloco.algorithm.codec import Encoded, Slabs, decode, digest, encode, en
 from hf_diloco.algorithm.damping import Damping
 from hf_diloco.algorithm.divergence import average_in_
 from hf_diloco.algorithm.grid import encode_exactly, round_to_grid_
-from hf_diloco.algorithm.kernels import arithmetic_for
+from hf_diloco.algorithm.kernels import arithmetic_for, unquantized_kernels
 from hf_diloco.algorithm.merge import MergeAccumulator
 from hf_diloco.algorithm.outer import Descent
 from hf_diloco.algorithm.rules.base import Context
@@ -52,6 +52,8 @@ from hf_diloco.storage.global_model.starting_points import StartingPoint, Starti
 logger = logging.getLogger(__name__)
 
 _KERNEL_TOLERANCE = 1e-3  # relative; rounding alone stays far below it
+_WHITENING_TOLERANCE = 0.05  # likewise; 8-bit products differ by about 0.01
+_SAMPLE_DAMPING = Damping(0.5, 32)
 _NO_CHANGE = torch.empty(0, dtype=torch.uint8)
 _WARM_UP_SHAPES = {"wide": (32, 64), "tall": (64, 32)}  # each orientation has its own kernels
 
@@ -154,16 +156,24 @@ class GlobalState:
         """
         if self.arithmetic.name == Arithmetic.name:
             return
-        found = self._merge_sample(self.arithmetic)
-        expected = self._merge_sample(Arithmetic())
-        if not (found - expected).norm() <= _KERNEL_TOLERANCE * expected.norm():
+        if not self._agrees_with_reference(None, _KERNEL_TOLERANCE):
             logger.warning(
                 "The compiled kernels disagree with hf_diloco.algorithm, so merges use PyTorch and take several times "
                 "longer. This is expected if you have edited that package."
             )
             self.arithmetic = Arithmetic()
+        elif self._config.damping != "off" and not self._agrees_with_reference(_SAMPLE_DAMPING, _WHITENING_TOLERANCE):
+            logger.warning(
+                "The 8-bit kernels disagree with hf_diloco.algorithm.whitening, so damped merges use fp32 and take "
+                "about three times longer. This is expected if you have edited that module."
+            )
+            self.arithmetic = unquantized_kernels()
 
-    def _merge_sample(self, arithmetic: Arithmetic) -> Tensor:
+    def _agrees_with_reference(self, damping: Damping | None, tolerance: float) -> bool:
+        found, expected = (self._merge_sample(one, damping) for one in (self.arithmetic, Arithmetic()))
+        return bool((found - expected).norm() <= tolerance * expected.norm())
+
+    def _merge_sample(self, arithmetic: Arithmetic, damping: Damping | None) -> Tensor:
         """Return the parameters of a tiny model after two merges with the built-in parts of this run."""
         config = recipe.without_custom_parts(self._config)
         sample = GlobalState(FragmentLayout.build(_WARM_UP_SHAPES, 1), config)
@@ -178,7 +188,7 @@ class GlobalState:
             for learner_id in updates:
                 data = encode(torch.randn(size, generator=generator), encoding)
                 accumulator.add(Encoded(data, encoding, size), 1.0 + learner_id, in_place=True)
-            sample.merge(0, accumulator.result(), Version(1, outer_step), updates, formats=formats)
+            sample.merge(0, accumulator.result(), Version(1, outer_step), updates, formats=formats, damping=damping)
         return sample.values[0]
 
     def configure(self, fragment_index: int, config: SyncerConfig) -> None:
