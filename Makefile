@@ -9,7 +9,7 @@ RUN := $(BIN)/python -m
 # Few files of the excluded folders are ever imported, so Python compiles those at their first use.
 RARELY_USED := tests?|transformers/models|diffusers/pipelines|plotly/graph_objs|ray/rllib|ray/data
 COMPILE := $(RUN) compileall -qq -j 0 -x '/($(RARELY_USED))/' .venv/lib || true
-SUITES := extended direct old-tapes reverts architectures tutorials scripts node unattended frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
+SUITES := extended direct reverts architectures tutorials scripts node unattended frameworks benchmarks gpu emulated installs windows slurm kubernetes ray
 # Tests start hundreds of processes, and each would compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -67,9 +67,6 @@ suite-direct: $(STAMP)  ## the fault, chaos and replay tests of whole runs on th
 	TESTS_TRANSPORT=direct $(RUN) pytest -n 2 --dist worksteal tests/cli/test_chaos.py tests/cli/tools/test_replay_command.py \
 		$(addprefix tests/distributed/faults/test_,faults.py syncer_kills.py shard_kills.py chaos_network.py)
 	$(RUN) pytest -rP --show-capture=stdout tests/cli/check_mixed_chaos.py
-
-suite-old-tapes: $(STAMP)  ## record runs with earlier releases and replay them; needs the git history
-	$(RUN) pytest tests/cli/check_old_tapes.py
 
 suite-reverts: $(STAMP)  ## check that the conformance tests and the simulation fail when a behavior that they guard is removed
 	$(RUN) pytest -n 2 --dist worksteal tests/conformance/check_reverts.py tests/fault_simulation/check_reverted_fixes.py tests/pairs/check_reverted_rules.py \

@@ -29,7 +29,7 @@ def test_new_run_cannot_have_a_retired_rule(name):
 )
 def test_rule_declares_what_it_needs(merge, is_default, quarter_scale):
     rule = rule_of(SyncerConfig(merge=merge))
-    assert {rule.clips_together, rule.lengthens_memory, rule.damps, rule.orthogonalizes()} == {is_default}
+    assert {rule.clips_together, rule.lengthens_memory, rule.damps, rule.orthogonalizes} == {is_default}
     assert rule.step_scale(0.25) == quarter_scale
 
 

@@ -25,10 +25,10 @@ def test_schedule_is_continuous_when_a_site_joins_and_leaves():
     assert progress.share({"a": 0, "b": 70}) == 1
 
 
-@pytest.mark.parametrize(("step", "is_old_tape", "expected"), [(730, False, 760), (400, False, 400), (400, True, 760)])
-def test_schedule_goes_back_only_after_a_large_loss(step, is_old_tape, expected):
+@pytest.mark.parametrize(("step", "expected"), [(730, 760), (400, 400)])
+def test_schedule_goes_back_only_after_a_large_loss(step, expected):
     spec = DataSpec("data", "random", 6400, 8, num_epochs=1)
-    position = by_epochs(Schedule(), spec, num_read=760 * 8, rewinds_schedule=not is_old_tape)
+    position = by_epochs(Schedule(), spec, num_read=760 * 8)
     position.num_read = step * 8
     assert position.follow_data(0) == expected
     assert position.schedule_step == expected

@@ -78,7 +78,7 @@ def whole_shards(source, component):
 
 
 def open_reader(source):
-    return FileReader(source, DataPlan(source.spec, num_open_shards=4, has_windows=True))
+    return FileReader(source, DataPlan(source.spec, num_open_shards=4))
 
 
 def batches(reader, *leases):

@@ -22,7 +22,6 @@ from pathlib import Path
 _ENVIRONMENT = {
     "PYTHONHASHSEED": "0",  # the order of a set of strings must not differ between runs
     "OMP_NUM_THREADS": "1",
-    "HF_DILOCO_REPLAY_KEEPS_SEED": "1",  # the learners share one generator, and would reseed it at every step
     "HF_DILOCO_TOKEN": "ab" * 32,
     "HF_DILOCO_TRANSPORT": "direct",
 }

@@ -103,6 +103,9 @@ def install() -> None:
     replace("syncer.service:ProcessLoad", lambda: SimpleNamespace(measure=lambda _: 0.0))
     replace("processes.heartbeat:_MainThreadProbe", lambda: None)  # inspects the native thread
     replace("links.port.learner_ids:_lock", threads.ModuleLock())
+    # The learners share one generator, and would reseed it at every step.
+    replace("learner.randomness.LearnerRandomness:update", lambda _: None)
+    replace("integrations.shared.data_session:reseed_dataset", lambda *_: None)
     GlobalState.merge = _recording(GlobalState.merge)
     GlobalState.round_final = _recording(GlobalState.round_final)
     departures.install()

@@ -7,7 +7,7 @@ import pytest
 import torch
 from transformers import set_seed
 
-from hf_diloco.learner.randomness import REPLAY_KEEPS_SEED, LearnerRandomness
+from hf_diloco.learner.randomness import LearnerRandomness
 
 pytestmark = pytest.mark.fast
 
@@ -31,8 +31,3 @@ def test_ranks_with_same_seed_keep_same_rng():
 def test_rng_differs_across_learners_ranks_and_restarts():
     found = [draws(seed, learner_id, step) for seed in (0, 1) for learner_id in (0, 1, 2) for step in (0, 1)]
     assert len({value for values in found for value in values}) == 3 * len(found)
-
-
-def test_replay_can_keep_the_seed_of_the_script(monkeypatch):
-    monkeypatch.setenv(REPLAY_KEEPS_SEED, "1")
-    assert draws(1, 2, 5) == draws(1, 0, 0)

@@ -12,8 +12,8 @@ def position_at(schedule, global_step=0, **attributes):
     return position
 
 
-def by_epochs(schedule, spec, *, rewinds_schedule=True, **attributes):
+def by_epochs(schedule, spec, **attributes):
     position = position_at(schedule, **attributes)
-    position.begin_data(SimpleNamespace(spec=spec, script=None, rewinds_schedule=rewinds_schedule), spec)
+    position.begin_data(SimpleNamespace(spec=spec, script=None), spec)
     position.follow_data(0)
     return position

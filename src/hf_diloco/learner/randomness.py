@@ -7,7 +7,6 @@ seeds are the same across learners. Without reseeding, all would use the same dr
 from __future__ import annotations
 
 import hashlib
-import os
 import random
 from collections.abc import Iterable
 from typing import Any
@@ -17,15 +16,13 @@ import torch
 
 from hf_diloco.data.sources.generators import branch
 
-REPLAY_KEEPS_SEED = "HF_DILOCO_REPLAY_KEEPS_SEED"  # set by a replay if the recorded process was not reseeded
-
 
 def reseed_dataset(generators: Iterable[Any], learner_id: int, global_step: int) -> None:
     """Reseed the generators that a dataset holds, except on learner 0 at the start of a run.
 
     A checkpoint does not restore them, so the step keeps a resumed learner from repeating its first draws.
     """
-    if (learner_id or global_step) and not os.environ.get(REPLAY_KEEPS_SEED):
+    if learner_id or global_step:
         for generator in generators:
             branch(generator, (learner_id, global_step))
 
@@ -44,12 +41,11 @@ class LearnerRandomness:
 
     def __init__(self, learner_id: int, first_step: int) -> None:
         self._key = learner_id, first_step
-        self._is_enabled = any(self._key) and not os.environ.get(REPLAY_KEEPS_SEED)
         self._seed: int | None = None
 
     def update(self) -> None:
         """Reseed the generators on the first call, and whenever the script or a checkpoint has changed the seed."""
-        if not self._is_enabled or torch.initial_seed() == self._seed:
+        if not any(self._key) or torch.initial_seed() == self._seed:
             return
         random.seed(self._derive(random.getrandbits(64)))
         np.random.seed(self._derive(np.random.bytes(8)) % 2**32)

@@ -336,8 +336,6 @@ class DataPlan(NamedTuple):
     epoch_ends: tuple[int, ...] = ()
     script: tuple[Allotment, ...] | None = None  # in a replay: the allotments of the recorded process
     num_open_shards: int = 0  # the most files that one reader may mix, so that enough are left for the others
-    has_windows: bool = False  # False on a tape of release 0.4.0, which leased whole files
-    rewinds_schedule: bool = False  # after a large loss of work; False on tapes up to release 0.5.0
 
     def for_learner(self, own: DataSpec) -> DataSpec:
         """Return a learner's description of the data in the positions of the run."""

@@ -98,7 +98,7 @@ class Schedule(NamedTuple):
     steps_set_back: float = 0.0  # in total, because this process trained them while it was cut off from the run
     decay_share: float = 0.0  # of the run, which `TrainingSpec.decay_steps` take
     num_datasets: float = 0.0  # in a run by epochs that has several learners
-    keeps_gradient_norm: float = 0.0  # 0 or 1, because ranks share a schedule as floats; see algorithm/clipping.py
+    unused: float = 0.0  # The tape stores these fields by position, so the later ones must keep their place.
     # The next four fields change only with `recipe_learners`. See algorithm/batch_scaling.py.
     batch_share: float = 1.0  # The learner trains this part of its script's step on average. See `BatchCounter`.
     batch_growth: float = 1.0

@@ -24,10 +24,10 @@ from hf_diloco.core.given_settings import changed_before_training, changed_on_re
 from hf_diloco.core.settings import (
     MAY_CHANGE,
     SyncerConfig,
-    config_from_dict,
     config_from_stored,
     config_to_dict,
     is_auto,
+    with_given,
 )
 from hf_diloco.errors import ConfigError, DiLoCoError, Setting
 from hf_diloco.limits import read_json
@@ -286,12 +286,11 @@ class RunDirectory:
                 f"`start` event in {self.tape.name}, or choose another --run-dir."
             ) from error
         resolved = self._resolved_settings()
-        settings = config_to_dict(config)
         if resolved is None:
             return config_to_dict(changed_before_training(config, given))
-        for name, value in resolved.items():
-            if settings[name] is None:
-                settings[name] = value
+        open_settings = [name for name in resolved if config.is_automatic(name) or getattr(config, name) is None]
+        config = with_given(config, **{name: resolved[name] for name in open_settings})
+        settings = config_to_dict(config)
         for name, value in given.items():
             if name not in MAY_CHANGE and value != settings[name] and not is_auto(name, value):
                 is_unset = settings[name] is None
@@ -302,7 +301,7 @@ class RunDirectory:
                     "choose another --run-dir for a new run.",
                 )
         changes = {name: value for name, value in given.items() if name in MAY_CHANGE}
-        return config_to_dict(changed_on_resume(config_from_dict(settings), changes))
+        return config_to_dict(changed_on_resume(config, changes))
 
     def _resolved_settings(self) -> dict[str, Any] | None:
         """Return the settings derived from the first learner, or ``None`` if no model has been uploaded yet."""

@@ -56,11 +56,7 @@ class Rule(ABC):
     clips_together: ClassVar[bool] = False  # Learners clip their gradients as for the combined batch (clipping.py).
     lengthens_memory: ClassVar[bool] = False  # Learners raise Adam's second beta (batch_scaling.py).
     damps: ClassVar[bool] = False  # Learners lower their rate by `rate_factor`.
-
-    @classmethod
-    def orthogonalizes(cls, *_: object) -> bool:
-        """Return whether a merge of several learners takes the time of an orthogonalization."""
-        return cls.damps
+    orthogonalizes: ClassVar[bool] = False  # A merge of several learners takes the time of an orthogonalization.
 
     def __init__(self, fragment: Fragment, layout: FragmentLayout, config: SyncerConfig) -> None:
         self.fragment = fragment

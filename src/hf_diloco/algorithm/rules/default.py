@@ -62,6 +62,7 @@ class DefaultRule(Rule):
     clips_together = True
     lengthens_memory = True
     damps = True
+    orthogonalizes = True
 
     @classmethod
     def rate_factor(cls, size: float) -> float:

@@ -56,7 +56,7 @@ class FilePositions(PositionMap):
         self._catalog.register(files, (one.shards for one in readers.values()))
         num_files = sum(size_of(one.listed.get(files.digest, ())) for one in self._catalog.components)
         num_open = min(max(num_files // (2 * num_learners * files.num_readers), 1), _MAX_OPEN_FILES)
-        return DataPlan(self.data.spec, num_open_shards=num_open, has_windows=True)
+        return DataPlan(self.data.spec, num_open_shards=num_open)
 
     def offer(self, demand: Demand) -> Offer:
         learner_id, request = demand.learner_id, demand.request

@@ -11,7 +11,6 @@ from torch import Tensor
 from hf_diloco.core.spans import Spans, SpanSet, positions_of
 from hf_diloco.data.readers.batch import Batch
 from hf_diloco.data.readers.files.reader import FileBatch, FileReader
-from hf_diloco.data.readers.files.whole_files import addressed
 from hf_diloco.data.sources.source import Source
 from hf_diloco.learner.data.feed import DataFeed, RankError, describe, is_blameless
 from hf_diloco.learner.follower import Follower
@@ -80,7 +79,7 @@ class FileFeed(DataFeed):
 
     def commit(self, *, is_step: bool) -> None:
         super().commit(is_step=is_step)
-        self._is_due = self._plan.has_windows
+        self._is_due = True
 
     def close(self) -> None:
         super().close()
@@ -153,7 +152,7 @@ class FileFeed(DataFeed):
         self._is_due = False
         allotment = self._share(lambda data: data.allot_files([need for own in needs for need in own]))
         self._reader.revoke(allotment.revoked)
-        for lease in allotment.shards if self._plan.has_windows else addressed(allotment.shards, needs):
+        for lease in allotment.shards:
             self._leases.pop(lease.base, None)
             self._leases[lease.base] = lease
             self._reader.add(lease)

@@ -146,7 +146,7 @@ class Position:
         return self._step_by_data + self._num_skipped
 
     def _is_large_loss(self, num_steps: int) -> bool:
-        if not self._plan.rewinds_schedule or num_steps <= _MAX_PAUSE_STEPS:
+        if num_steps <= _MAX_PAUSE_STEPS:
             return False
         return num_steps > _MAX_PAUSE_SHARE * self._own.steps_until(self.length)
 

@@ -43,5 +43,6 @@ def _read_cause_from_reason(leave: Record) -> None:
 # The steps of each kind of event.
 STEPS = {
     "start": (Step(13, _convert_settings),),
+    "data_join": (Step(13, _drop_replay_switches),),
     "leave": (Step(2, _read_cause_from_reason),),
 }

@@ -126,7 +126,6 @@ class Distribution:
         # A replay recognizes the learner's data by one of its own fingerprints.
         name = spec.dataset if spec.dataset == hello.data.alias else hello.data.dataset
         plan = plan._replace(spec=plan.spec._replace(dataset=name, sample=None, can_regroup=spec.can_regroup))
-        plan = plan._replace(rewinds_schedule=True)
         self._tape.record(
             events.DataJoin(
                 learner_id=learner_id, incarnation=hello.incarnation, spec=spec, plan=plan, bookmark=bookmark

@@ -17,7 +17,7 @@ from hf_diloco.algorithm.matrix_shapes import typical_width
 from hf_diloco.algorithm.rules import rule_of
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.memory import MAX_HELD_BYTES, MAX_QUEUED_BYTES, MERGE_CACHE_BYTES, SHARD_CHUNK_BYTES
-from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_implied_settings
+from hf_diloco.core.settings import MAX_SYNCER_SHARDS, SyncerConfig, with_given, with_implied_settings
 from hf_diloco.errors import ConfigError
 from hf_diloco.links.port.stripe import STREAM_WINDOW_BYTES, num_streams_for
 from hf_diloco.protocol.learner.copy_budget import CopyBudget
@@ -326,7 +326,7 @@ class Needs:
 
     def cpu_seconds(self, cpu: SyncerCpu) -> CpuSeconds:
         """Return the time needed to merge the updates of all learners for one fragment."""
-        orthogonalizes = rule_of(self.config).orthogonalizes(self.config, self.layout.shapes)
+        orthogonalizes = rule_of(self.config).orthogonalizes
         cost = cpu.cost(self.upload_format, orthogonalizes=orthogonalizes and self.num_learners > 1)
         size = self.layout.num_parameters / self._num_fragments
         journal = self.traffic(1) * _JOURNAL_SECONDS_PER_BYTE / cpu.cores
@@ -605,6 +605,6 @@ def goodput(needs: Needs, site: Site, method: str) -> float:
         num_parameters=needs.layout.num_parameters,
     )
     days = _NUM_SIMULATED_FAILURES * up_seconds / 86400 / site.num_learners
-    config = replace(needs.config, wire_format=needs.upload_format, sync_every=needs.sync_every)
+    config = with_given(needs.config, wire_format=needs.upload_format, sync_every=needs.sync_every)
     simulated = measure(cluster, method, config, days=days)["goodput_percent"] / 100
     return simulated * (1 + away_seconds / up_seconds) if method == ELASTIC else simulated

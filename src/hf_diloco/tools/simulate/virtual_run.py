@@ -89,7 +89,7 @@ class VirtualRun(Agenda):
         self._merger = Worker(self)
         if stands_for is not None:
             self._hello = replace(self._hello, stands_for=int(stands_for.num_parameters))
-            orthogonalizes = len(models) > 1 and rule_of(config).orthogonalizes(config, models[0].shapes)
+            orthogonalizes = len(models) > 1 and rule_of(config).orthogonalizes
             self._costs = stands_for.costs(self._hello.size_factor, config.wire_format, orthogonalizes=orthogonalizes)
         self._width_factor = real_width(self._hello) / max(typical_width(models[0].shapes.values()), 1)
         self.run_spec = RunSpec.from_first(config, 0, self._hello)

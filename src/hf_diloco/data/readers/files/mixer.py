@@ -18,8 +18,7 @@ from torch.utils.data._utils.pin_memory import pin_memory
 from hf_diloco.core.spans import Span
 from hf_diloco.data.readers.files.open_file import Example, Findings, OpenFile
 from hf_diloco.data.readers.files.split_stream import SplitStream
-from hf_diloco.data.readers.files.whole_files import WholeFiles
-from hf_diloco.data.readers.files.windows import LeaseQueue, Windows
+from hf_diloco.data.readers.files.windows import Windows
 from hf_diloco.errors import ConfigError
 from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease
 
@@ -57,7 +56,7 @@ class Mixed:
 @dataclass
 class _Component:
     weight: float
-    leases: LeaseQueue
+    leases: Windows
     num_finished: int = 0
     num_rows: float = 0.0
     epoch: int = -1
@@ -94,7 +93,10 @@ class FileMixer(Dataset[Mixed]):
         self._batches_per_opening = batches_per_opening
         self._findings = Findings()
         self._ends: list[FileEnd] = []
-        self._components = [_Component(component.weight, self._new_queue(plan)) for component in stream.components]
+        self._components = [
+            _Component(component.weight, Windows(self._open, self._findings, self._ends))
+            for component in stream.components
+        ]
         self._batch: list[tuple[Lease, Example]] = []
         self._epoch = self._num_batches = self._num_requests = 0
 
@@ -155,9 +157,6 @@ class FileMixer(Dataset[Mixed]):
             self._epoch = (max if self._stream.ends_with_first else min)(one.epoch for one in self._components)
         self._batch.append((shard.lease, example))
         return True
-
-    def _new_queue(self, plan: DataPlan) -> LeaseQueue:
-        return Windows(self._open, self._findings, self._ends) if plan.has_windows else WholeFiles(self._open)
 
     def _open(self, lease: Lease) -> OpenFile:
         return OpenFile(self._stream, lease, self._seed, self._findings)

@@ -14,7 +14,6 @@ from hf_diloco.core.spans import Spans, SpanSet
 from hf_diloco.data.readers.batch import BatchSizes, Cut, Part
 from hf_diloco.data.readers.files.mixer import Delivery, FileMixer, Mixed, Place
 from hf_diloco.data.readers.files.open_file import ReadError
-from hf_diloco.data.readers.files.whole_files import NUM_FIRST_LEASES
 from hf_diloco.data.sources.source import Source
 from hf_diloco.protocol.data_records import DataPlan, FileEnd, Lease, Need, RowCount
 
@@ -65,7 +64,6 @@ class FileReader:
         assert source.split is not None
         assert plan.spec.shards is not None
         self.split = source.split.as_version(plan.spec.shards.version)
-        self.split.is_legacy = not plan.has_windows
         self.sizes = BatchSizes(source.batch_size, source.num_ranks)
         self.ends: list[FileEnd] = []
         self.ended: list[tuple[Lease, int]] = []
@@ -80,7 +78,7 @@ class FileReader:
         self._num_collated_ahead = 0  # The workers may have been asked to collate this many of the next batches.
         self._cut: Cut | None = None  # of the batch that is being loaded
         self._uncut: list[tuple[Place, Any]] = []
-        num_first = [1 if plan.has_windows else NUM_FIRST_LEASES] * num_components
+        num_first = [1] * num_components
         self._workers = [_Worker(list(num_first), num_first) for _ in range(loader.num_workers or 1)]
         # Ranks that hold parts of one model have the same data rank, and so read the same leases.
         self._by_reader = dict(enumerate(self._workers, source.rank * len(self._workers)))

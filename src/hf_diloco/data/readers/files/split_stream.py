@@ -88,8 +88,6 @@ class SplitStream:
         digests: The digests of all files that have been hashed for their keys.
         components: The sources of a mixture, in the order of the script.
         ends_with_first: Whether an epoch of a mixture ends when its first component does, rather than its last.
-        is_legacy: Set this to replay a tape of release 0.4.0. There, a row that could not be decoded ended its file,
-            and the turns of a mixture could depend on the size of Parquet row groups and of shuffle buffers.
 
     Raises:
         NotSplittableError: Reading the files separately would change which examples the stream yields.
@@ -101,7 +99,6 @@ class SplitStream:
         if dataset._distributed or dataset._starting_state_dict:
             raise NotSplittableError("it uses split_dataset_by_node or load_state_dict")
         self.ends_with_first = True
-        self.is_legacy = False
         self.digests = dict(digests or {})
         self._sources = [(weight, _named(shards)) for weight, shards in self._split(dataset._ex_iterable)]
         self.components = self._components(KEY_VERSION)
@@ -141,9 +138,8 @@ class SplitStream:
             dataset._ex_iterable = pipeline
             return dataset.iter(batch_size=1)  # unlike __iter__, this does not divide it among DataLoader workers
 
-        pipeline = _pipeline(shard, seed, tally, is_legacy=self.is_legacy)
-        is_guarded = _decodes(dataset) and not self.is_legacy
-        for batch in decode_each(pipeline, batches, tally) if is_guarded else batches(pipeline):
+        pipeline = _pipeline(shard, seed, tally)
+        for batch in decode_each(pipeline, batches, tally) if _decodes(dataset) else batches(pipeline):
             yield {name: column[0] for name, column in batch.items()} if isinstance(batch, dict) else batch
 
     def samples(self) -> tuple[tuple[str, str], ...]:
@@ -272,11 +268,10 @@ def _decodes(stage: Any) -> bool:
     return bool(stage.features and require_decoding(stage.features))
 
 
-def _pipeline(shard: StreamFile, seed: int, tally: Tally, *, is_legacy: bool = False) -> Any:
+def _pipeline(shard: StreamFile, seed: int, tally: Tally) -> Any:
     """Build a copy of the script's pipeline that reads only ``shard``."""
     pipeline = _own_reader(shard)
-    if not is_legacy:
-        read_on_demand(pipeline)
+    read_on_demand(pipeline)
     is_mixed = False
     for depth, original in enumerate(shard.stages):
         kind = type(original).__name__
@@ -291,10 +286,10 @@ def _pipeline(shard: StreamFile, seed: int, tally: Tally, *, is_legacy: bool = F
             # Mixing a source with others adds stages, which must not change the order within a half-read file.
             num_shuffles = sum(type(one).__name__ == _SHUFFLE for one in shard.stages[:depth])
             stage.generator = np.random.default_rng([seed, num_shuffles if shard.version else depth])
-            stage = _with_counted_buffer(stage, tally) if is_mixed and not is_legacy else stage
+            stage = _with_counted_buffer(stage, tally) if is_mixed else stage
         if kind in _MAPS and not stage.iter_arrow and not inspect.iscoroutinefunction(stage.function):
             stage = GuardedMap(stage, tally)
-        elif kind == "FormattedExamplesIterable" and _decodes(stage) and not is_legacy:
+        elif kind == "FormattedExamplesIterable" and _decodes(stage):
             stage = GuardedDecoding(stage, tally)
         pipeline = stage
     return pipeline

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from hf_diloco.core.spans import Spans, SpanSet
 from hf_diloco.data.readers.files.open_file import Example, Findings, OpenFile
@@ -19,22 +19,6 @@ class Taken(NamedTuple):
 
     file: OpenFile
     example: Example | None
-
-
-class LeaseQueue(Protocol):
-    """The leases that one reader holds of one source."""
-
-    def add(self, lease: Lease) -> None:
-        """Queue a lease."""
-
-    def revoke(self, spans: Spans) -> None:
-        """Give up positions."""
-
-    def take(self, num_open: int) -> Taken | None:
-        """Read from the next of ``num_open`` files. Return None if another lease is needed."""
-
-    def num_wanted(self, num_open: int) -> int:
-        """Return the number of leases that the queue needs, including all that it has received."""
 
 
 @dataclass
