@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import functools
 import ipaddress
@@ -30,6 +29,7 @@ from hf_diloco.core.settings import (
     require_types,
 )
 from hf_diloco.errors import ConfigError, Setting
+from hf_diloco.limits import MAX_CONFIG_BYTES, check_limits, read_text
 from hf_diloco.systems import permission_bits
 
 __all__ = [
@@ -181,6 +181,7 @@ class DiLoCoPlugin(_PrivateState):
                 setattr(self, name, plain(value))
         self.token_file = os.fspath(self.token_file) if isinstance(self.token_file, os.PathLike) else self.token_file
         require_types(self)
+        check_limits(vars(self))
         for name in ("join_timeout_seconds", "lost_timeout_seconds", "drain_seconds", "hang_timeout_seconds"):
             require(self, name, getattr(self, name) >= 0, "at least 0")
         for name in ("epochs", "num_epochs", "total_steps", "shutdown_seconds"):
@@ -380,9 +381,7 @@ def read_secret_file(path: str | os.PathLike[str], *, repair: bool = False) -> s
                     f"{path} holds a secret but is accessible to other users (mode {mode:04o}). "
                     f"Run: chmod 600 {shlex.quote(str(path))}"
                 )
-            content = file.read()
-        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return content.decode("utf-16" if is_utf16 else "utf-8-sig").strip()
+            return read_text(file.fileno(), MAX_CONFIG_BYTES).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from error
 

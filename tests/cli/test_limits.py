@@ -104,7 +104,7 @@ def test_file_is_accepted_up_to_its_limit(is_accepted, command, text, limit):
 
 @pytest.mark.parametrize(
     ("command", "name"),
-    [("plan config.json", "config.json")],
+    [("plan config.json", "config.json"), ("join localhost:9 --token-file token train.py", "token")],
 )
 def test_weights_are_not_read_in_place_of_a_small_file(is_accepted, command, name):
     Path(name).touch(0o600)
