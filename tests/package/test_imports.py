@@ -22,7 +22,7 @@ SOURCE = Path(hf_diloco.__file__).parent
 # From bottom to top. Packages in one layer never import each other.
 LAYERS = (
     ("errors", "timebase"),
-    ("core", "libraries", "limits", "systems"),
+    ("cgroups", "core", "libraries", "limits", "systems"),
     ("algorithm",),
     ("protocol",),
     ("config", "processes"),

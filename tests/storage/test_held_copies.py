@@ -5,9 +5,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from hf_diloco import cgroups
 from hf_diloco.protocol.messages import Version
 from hf_diloco.storage.global_model import copies, spare_memory
 from hf_diloco.storage.global_model.copies import HeldCopies
+from hf_diloco.syncer.shards.capacity import memory_limit_bytes
 
 pytestmark = pytest.mark.fast
 
@@ -53,11 +55,12 @@ def test_copy_that_moves_leaves_no_outdated_one(tmp_path, monkeypatch, spare_byt
 )
 def test_spare_memory_respects_control_groups(tmp_path, monkeypatch, group, limit_file, limit, statistics, expected):
     monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=1000, available=900))
-    monkeypatch.setattr(spare_memory, "_OWN_GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(spare_memory, "_GROUPS_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "_OWN_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroups, "_GROUPS_ROOT", tmp_path)
     (tmp_path / "cgroup").write_text(f"1:cpu:/\n{group}\n")
     path = tmp_path / limit_file
     path.parent.mkdir()
     path.write_text(limit)
     path.with_name("memory.stat").write_text(statistics)
     assert spare_memory.spare_memory_bytes() == expected
+    assert memory_limit_bytes() == (1000 if limit == "max" else 400)

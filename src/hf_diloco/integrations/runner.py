@@ -9,9 +9,10 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Any
 
+from wrapt import register_post_import_hook
+
 from hf_diloco.errors import ConfigError, JoinError, OtherRankError
 from hf_diloco.integrations.autoattach.hooks import install, program
-from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.autoattach.processes import begin_rank
 from hf_diloco.integrations.autoattach.seeding import seed_from_run
 from hf_diloco.integrations.autoattach.single_rank import RankRestart
@@ -46,7 +47,7 @@ def run(target: Target) -> None:
         install()
         seed_from_run()
         if target.kind != "script":
-            when_imported("accelerate.commands.launch", _launch_in_process)
+            register_post_import_hook(_launch_in_process, "accelerate.commands.launch")
     try:
         with program():
             target.run()

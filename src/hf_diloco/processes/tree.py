@@ -1,4 +1,7 @@
-"""Finds, identifies and signals the descendants of the current process, using only the standard library."""
+"""Finds, identifies and signals the descendants of the current process, using only the standard library.
+
+psutil's ``children`` loses a trainer whose wrapper exits during the call, which is likely just after a SIGTERM.
+"""
 
 from __future__ import annotations
 

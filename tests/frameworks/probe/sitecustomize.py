@@ -26,6 +26,6 @@ def install(nn):
 
 
 if "HF_DILOCO_LEARNER_ID" in os.environ:
-    from hf_diloco.integrations.autoattach.imports import when_imported
+    from wrapt import register_post_import_hook
 
-    when_imported("torch.nn", install)
+    register_post_import_hook(install, "torch.nn")

@@ -86,7 +86,7 @@ def test_bottleneck_is_reported_only_while_merges_lag(tmp_path, monkeypatch, int
 def test_cpu_time_of_transfers_counts(monkeypatch):
     samples = iter([{1: 50.0, 2: 30.0, 3: 99.0}, {1: 54.0, 2: 42.0, 4: 2.0}])  # helper 4 replaced helper 3
     monkeypatch.setattr("hf_diloco.syncer.status.bottleneck._cpu_seconds_by_pid", samples.__next__)
-    monkeypatch.setattr("hf_diloco.algorithm.kernels.num_cores", lambda: 2)
+    monkeypatch.setattr("hf_diloco.syncer.status.bottleneck.num_cores", lambda: 2)
     load = ProcessLoad()
     assert [load.measure(now) for now in (0, 5, 10, 11)] == [0, 0, 0.9, 0.9]
     assert one_merge_per_second(0.3, 0.1).utilization(1, load.measure(12)).bottleneck == "cpu"

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_diloco.integrations.autoattach.imports import when_imported
+from wrapt import register_post_import_hook
+
 from hf_diloco.integrations.shared.setup import refusals
 from hf_diloco.integrations.shared.setup.joined import has_joined, until_joined
 from hf_diloco.integrations.shared.setup.lookahead import chosen_stage, joins_later, trains_later
@@ -148,10 +149,10 @@ def _stays_local() -> bool:
 @functools.cache
 def install() -> None:
     """Install the hooks in this process, and in any Python subprocess started before it joins the run."""
-    when_imported("transformers.trainer_utils", redirect_get_last_checkpoint)
-    when_imported("transformers.trainer", _hooks.patch_trainer)
-    when_imported("accelerate.accelerator", _hooks.patch_accelerator)
-    when_imported("torch.optim.optimizer", _hooks.watch_optimizers)
+    register_post_import_hook(redirect_get_last_checkpoint, "transformers.trainer_utils")
+    register_post_import_hook(_hooks.patch_trainer, "transformers.trainer")
+    register_post_import_hook(_hooks.patch_accelerator, "accelerate.accelerator")
+    register_post_import_hook(_hooks.watch_optimizers, "torch.optim.optimizer")
     _set_python_path(_STARTUP)
     until_joined.callback(_set_python_path)
 

@@ -9,7 +9,8 @@ import subprocess
 import sys
 from typing import Any
 
-from hf_diloco.integrations.autoattach.imports import when_imported
+from wrapt import register_post_import_hook
+
 from hf_diloco.processes.accelerate_launch import become_script
 from hf_diloco.processes.target import NUM_RANKS
 from hf_diloco.processes.tree import is_launcher
@@ -20,8 +21,8 @@ _RANK_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "ACCELERATE_USE_CPU", "OMP_NUM_
 def limit_nested_launchers() -> None:
     """Prevent nested launchers from starting extra processes, if the number of ranks per learner is already set."""
     if NUM_RANKS in os.environ:
-        when_imported("torch.distributed.launcher.api", _patch_torchrun)
-    when_imported("accelerate.utils.launch", _patch_accelerate)
+        register_post_import_hook(_patch_torchrun, "torch.distributed.launcher.api")
+    register_post_import_hook(_patch_accelerate, "accelerate.utils.launch")
 
 
 def _patch_torchrun(module: Any) -> None:

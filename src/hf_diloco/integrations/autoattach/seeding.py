@@ -5,9 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 
+from wrapt import register_post_import_hook
+
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.links.port.token import read_token
 
 
@@ -27,5 +28,5 @@ def seed_from_run() -> None:
     except ConfigError:  # raised again when the learner joins, unless the script has its own settings
         return
     seed = int.from_bytes(hashlib.blake2b(secret.encode(), digest_size=4, person=b"seed").digest(), "little")
-    when_imported("numpy.random", lambda module: module.seed(seed))
-    when_imported("torch.random", lambda module: module.default_generator.manual_seed(seed))
+    register_post_import_hook(lambda module: module.seed(seed), "numpy.random")
+    register_post_import_hook(lambda module: module.default_generator.manual_seed(seed), "torch.random")

@@ -11,7 +11,8 @@ import sys
 from typing import Any
 from urllib.parse import parse_qs, urlparse
 
-from hf_diloco.integrations.autoattach.imports import when_imported
+from wrapt import register_post_import_hook
+
 from hf_diloco.integrations.shared.setup.joined import has_joined
 from hf_diloco.integrations.shared.setup.rank_store import num_launched_ranks
 from hf_diloco.links.host import helper
@@ -28,8 +29,8 @@ _VARIABLES = {
 def supply_rank_variables_on_demand() -> None:
     """Set the variables when PyTorch or DeepSpeed creates a process group from them."""
     if num_launched_ranks() == 1:
-        when_imported("torch.distributed.rendezvous", _patch_rendezvous)
-        when_imported("deepspeed.comm.comm", _patch_deepspeed)
+        register_post_import_hook(_patch_rendezvous, "torch.distributed.rendezvous")
+        register_post_import_hook(_patch_deepspeed, "deepspeed.comm.comm")
 
 
 class RankRestart:

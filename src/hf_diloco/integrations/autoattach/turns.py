@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from hf_diloco.integrations.autoattach.imports import when_imported
+from wrapt import register_post_import_hook
+
 from hf_diloco.integrations.shared.setup import joined
 from hf_diloco.systems import fcntl
 
@@ -25,8 +26,8 @@ _HOLDER = "HF_DILOCO_TURN_HOLDER"  # set while the lock is held, so nested block
 
 def take_turns_in_main_process_blocks() -> None:
     """Patch ``main_process_first()`` in Transformers and Accelerate to run in one learner at a time."""
-    when_imported("transformers.training_args", _patch_transformers)
-    when_imported("accelerate.state", _patch_accelerate)
+    register_post_import_hook(_patch_transformers, "transformers.training_args")
+    register_post_import_hook(_patch_accelerate, "accelerate.state")
 
 
 def _patch_transformers(module: Any) -> None:

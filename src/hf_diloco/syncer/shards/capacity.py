@@ -10,6 +10,7 @@ from pathlib import Path
 
 import psutil
 
+from hf_diloco.cgroups import memory_limits
 from hf_diloco.core.fragments import FragmentLayout
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.errors import ConfigError, Setting
@@ -19,7 +20,6 @@ from hf_diloco.storage.rollback import NUM_HOURLY, fallback_step
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.saved_run import History, SavedRun
 
-_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 _FP32_BYTES = 4
 NUM_EVALUATED = 2  # --eval-every keeps the best model, and the one that is being evaluated.
 
@@ -65,12 +65,8 @@ def _num_owned_parameters(layout: FragmentLayout, config: SyncerConfig, shard_in
 
 
 def memory_limit_bytes() -> int:
-    """Return the host's total memory or the container's memory limit, whichever is smaller."""
-    limits = [int(psutil.virtual_memory().total)]
-    for path in _CGROUP_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # absent, or "max"
-            limits.append(int(Path(path).read_text(encoding="ascii")))
-    return min(limits)
+    """Return the host's total memory or the limit of a container or job, whichever is smaller."""
+    return min([int(psutil.virtual_memory().total), *(limit.max_bytes for limit in memory_limits())])
 
 
 def check_capacity(layout: FragmentLayout, config: SyncerConfig, shard_index: int, new_directory: Path | None) -> None:

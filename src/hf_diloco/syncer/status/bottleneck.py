@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 import psutil
 
+from hf_diloco.cgroups import num_cores
 from hf_diloco.protocol.shards import owner_of
 
 _NUM_MERGES = 48
@@ -93,8 +94,6 @@ class ProcessLoad:
             self._cpu_seconds = _cpu_seconds_by_pid()
             if self._sampled_at is not None:
                 used = sum(max(seconds - before.get(pid, 0.0), 0.0) for pid, seconds in self._cpu_seconds.items())
-                from hf_diloco.algorithm.kernels import num_cores  # it loads PyTorch, which the report does not need
-
                 self._fraction = used / (now - self._sampled_at) / num_cores()
             self._sampled_at = now
         return self._fraction

@@ -16,9 +16,10 @@ import time
 from datetime import date, datetime, tzinfo
 from typing import Any
 
+from wrapt import register_post_import_hook
+
 from hf_diloco.config import DiLoCoPlugin
 from hf_diloco.errors import ConfigError, DiLoCoError, JoinError, SyncerUnreachableError
-from hf_diloco.integrations.autoattach.imports import when_imported
 from hf_diloco.integrations.shared.setup.rank_store import FIRST_RANK_SECONDS, RankStore, is_first_rank
 
 logger = logging.getLogger(__name__)
@@ -35,8 +36,8 @@ _dates: dict[str, date | None] = {}  # by the address of the syncer
 @functools.cache
 def use_run_date() -> None:
     """Patch the clock of chat templates, and the cache of Datasets, which may hold the examples of another day."""
-    when_imported("transformers.utils.chat_template_utils", _patch_templates)
-    when_imported("datasets.fingerprint", _patch_cache)
+    register_post_import_hook(_patch_templates, "transformers.utils.chat_template_utils")
+    register_post_import_hook(_patch_cache, "datasets.fingerprint")
 
 
 def stop_asking_for_date() -> None:

@@ -7,7 +7,8 @@ import logging
 import os
 from typing import Any
 
-from hf_diloco.integrations.autoattach.imports import when_imported
+from wrapt import register_post_import_hook
+
 from hf_diloco.integrations.shared.setup.rank_store import is_first_rank
 from hf_diloco.integrations.shared.setup.refusals import is_training_step
 from hf_diloco.processes import lifecycle
@@ -27,7 +28,7 @@ class UnattachedWatch:
         """Start to watch, unless a command of hf-diloco has started this process. Those attach by themselves."""
         if not self._has_started and is_first_rank() and lifecycle.VARIABLE not in os.environ:
             self._has_started = True
-            when_imported("torch.optim.optimizer", self._register)
+            register_post_import_hook(self._register, "torch.optim.optimizer")
 
     def end(self) -> None:
         """Stop watching for good."""
