@@ -112,7 +112,7 @@ def test_weights_are_not_read_in_place_of_a_small_file(is_accepted, command, nam
     assert not is_accepted(command)
 
 
-@pytest.mark.parametrize("name", ["format.json"])
+@pytest.mark.parametrize("name", ["status.json", "format.json"])
 def test_damaged_file_of_a_run_is_refused(hf_diloco, tmp_path, name):
     (tmp_path / name).write_text("[" * 100_000)
     assert "nested too deeply" in hf_diloco("status", tmp_path)[2]

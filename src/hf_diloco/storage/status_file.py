@@ -18,6 +18,7 @@ from msgspec import Meta, Struct, field
 from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.overlap.estimate import Overlap
 from hf_diloco.errors import DiLoCoError
+from hf_diloco.limits import read_json
 from hf_diloco.processes.silence import with_silence
 from hf_diloco.storage.catalog.scores import CurrentStage, ScriptScore
 from hf_diloco.storage.files import flush
@@ -349,8 +350,8 @@ def load_status(path: Path) -> dict[str, Any]:
         OSError: If the file cannot be read.
         ValueError: If the file does not contain a valid status.
     """
-    with path.open(encoding="utf-8") as file:
-        values: dict[str, Any] = json.load(file)
+    with path.open("rb") as file:
+        values: dict[str, Any] = read_json(file.fileno())
         written_at = os.fstat(file.fileno()).st_mtime
     try:
         status = msgspec.convert(values, Status)
@@ -379,7 +380,7 @@ def without_live_values(values: dict[str, Any]) -> dict[str, Any]:
 def learners_that_ended_here(path: Path) -> set[int]:
     """Return the learners that last ran on this machine, and had disconnected when the status file was written."""
     try:
-        status = as_status(json.loads(path.read_bytes()))
+        status = as_status(read_json(path))
     except (OSError, ValueError, DiLoCoError):
         return set()
     return {row.learner_id for row in status.learners if row.host_name == os.uname().nodename and not row.is_connected}
