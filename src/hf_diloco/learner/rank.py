@@ -24,6 +24,7 @@ from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.model.snapshots import Snapshot
 from hf_diloco.learner.model.stash import Stash
 from hf_diloco.learner.model.zero import check_masters
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.state import OptimizerState
 from hf_diloco.learner.optimizer.step_scaling import StepScaling
 from hf_diloco.learner.ranks.agreement import Control, Plan, Ranks
@@ -69,7 +70,7 @@ class Rank:
         self._auxiliary_digest = parameters.auxiliary_digest()
         check_masters(parameters.trainable.values(), optimizer)
         self._optimizer = optimizer
-        optimizers = [] if optimizer is None else [optimizer]
+        optimizers = members_of(optimizer)
         self.optimizer_state = OptimizerState(
             self.learner_id, optimizers, parameters.stored, ranks, parameters.gathering
         )

@@ -34,6 +34,7 @@ from hf_diloco.integrations.shared.membership import inner_optimizer
 from hf_diloco.integrations.shared.overrides import Hooks
 from hf_diloco.integrations.shared.saving.saves import shares_directory
 from hf_diloco.integrations.shared.setup.refusals import say, say_once
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 
 _MAX_IDLE_SECONDS = 20.0  # a script whose remaining steps take less time runs to its end
@@ -60,8 +61,9 @@ class AfterRun:
         self._has_announced_steps = False
         self._buffers = [(buffer, buffer.clone()) for buffer in setup.model.buffers()]
         self._is_deepspeed = setup.accelerator.distributed_type == DistributedType.DEEPSPEED
-        if hasattr(self.inner, "register_step_pre_hook") and not self._is_deepspeed:
-            hooks.callback(around_steps(self.inner, before=self._drop_gradients))
+        for member in members_of(self.inner):
+            if hasattr(member, "register_step_pre_hook") and not self._is_deepspeed:
+                hooks.callback(around_steps(member, before=self._drop_gradients))
 
     def batches(self, own_batches: OwnBatches, num_extra_passes: int) -> Iterator[Any]:
         """Yield the batches for one optimizer step, or exponentially more if the script keeps starting new epochs."""

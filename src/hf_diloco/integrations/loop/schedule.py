@@ -17,15 +17,16 @@ from hf_diloco.integrations.shared.schedules import (
     num_steps,
     unwrap,
 )
+from hf_diloco.learner.optimizer.joint import members_of
 
 
 def find_schedulers(accelerator: Accelerator, optimizer: Any) -> list[Any]:
     """Return the schedulers prepared by the accelerator or, if there are none, all schedulers of ``optimizer``."""
     if accelerator._schedulers:
         return list(accelerator._schedulers)
-    inner = inner_optimizer(optimizer)
+    members = members_of(inner_optimizer(optimizer))
     found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__]  # optimizers do not reference them
-    found = [one for one in found if inner_optimizer(getattr(one, "optimizer", None)) is inner]
+    found = [one for one in found if inner_optimizer(getattr(one, "optimizer", None)) in members]
     nested = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
     return [one for one in found if id(one) not in nested]
 
@@ -64,7 +65,7 @@ class LoopSchedule:
     """
 
     def __init__(self, schedulers: list[Any], member: Membership, accelerator: Accelerator) -> None:
-        groups = accelerator._optimizers[0].param_groups
+        groups = [group for optimizer in accelerator._optimizers for group in optimizer.param_groups]
         has_moved = any(group["lr"] != group.get("initial_lr") for group in groups)
         self.restored_step = position_of(schedulers) if has_moved else 0
         self.is_periodic = any(isinstance(unwrap(one)[0], CosineAnnealingLR) for one in schedulers)

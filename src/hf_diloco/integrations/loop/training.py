@@ -22,6 +22,7 @@ from hf_diloco.integrations.loop.corrections import CorrectionProbe
 from hf_diloco.integrations.loop.length import Length, given_length, inferred_length
 from hf_diloco.integrations.loop.loaders import OwnBatches, set_pass_length
 from hf_diloco.integrations.loop.models import trained_model
+from hf_diloco.integrations.loop.optimizers import LoopOptimizers
 from hf_diloco.integrations.loop.outputs import LoopOutputs
 from hf_diloco.integrations.loop.schedule import LoopSchedule, find_schedulers, fixed_phases, position_of
 from hf_diloco.integrations.loop.session import LoopSession, LoopSetup
@@ -34,6 +35,7 @@ from hf_diloco.integrations.shared.saving.results import Result
 from hf_diloco.integrations.shared.schedules import check_scheduler
 from hf_diloco.integrations.shared.setup.refusals import is_training_step, reject, reject_loop, say
 from hf_diloco.learner.leader import Leader
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.processes.target import LOOP_ATTACHED
 
@@ -74,9 +76,8 @@ class AttachedTraining:
         distribute_data: bool | None = None,
         **options: Any,
     ) -> None:
-        if len(accelerator._optimizers) > 1:
-            reject_loop(f"it has {len(accelerator._optimizers)} optimizers, but a run has one")
-        (optimizer,) = accelerator._optimizers
+        self._optimizers = LoopOptimizers(accelerator)
+        optimizer = self._optimizers.optimizer
         model = trained_model(accelerator, optimizer)
         if model is None:
             reject_loop("the model that its optimizer trains was not passed to accelerator.prepare")
@@ -145,8 +146,10 @@ class AttachedTraining:
         self._is_unscheduled = False  # The schedule has yet to hear of the latest update.
         self._has_trained = self.has_stepped = self._uses_backward = False
         self._hooks.callback(set_pass_length, dataloader, None)
-        self._hooks.override(optimizer, "step", self._optimizer_step)
-        vars(optimizer.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
+        self._optimizers.watch(self._hooks)
+        for one in self._optimizers.prepared:
+            self._hooks.override(one, "step", self._optimizer_step)
+            vars(one.step)["_wrapped_by_lr_sched"] = True  # otherwise a scheduler warns that step() was replaced
         for handle in model.relay_inputs() if isinstance(model, ModelGroup) else ():
             self._hooks.callback(handle.remove)
         for other in accelerator._dataloaders:
@@ -196,7 +199,7 @@ class AttachedTraining:
 
     def owns_step(self, optimizer: Any) -> bool:
         """Return whether a step of ``optimizer`` is part of the synchronized training."""
-        return self._is_inside or optimizer is inner_optimizer(self.session.setup.optimizer)
+        return self._is_inside or optimizer in members_of(inner_optimizer(self.session.setup.optimizer))
 
     def state_dict(self) -> dict[str, int]:
         """Return the state for a checkpoint, including updates not yet reported to the run."""
@@ -390,6 +393,8 @@ class AttachedTraining:
 
     @uncompiled
     def _after_optimizer_step(self) -> None:
+        if self._optimizers.is_within_update:
+            return
         session = self.session
         session.budget.num_taken += bool(self._accelerator.sync_gradients)
         counts_steps = self._position.counts_recipe_steps or self._num_passes > self.contract.planned_passes
@@ -467,13 +472,13 @@ class AttachedTraining:
 
 def _announce_later_training(finished: Any) -> None:
     """Register a global hook that notifies the user if another optimizer trains after the run has ended."""
-    known = weakref.ref(finished)
+    known = weakref.WeakSet(members_of(finished))
     is_due = True
 
     @uncompiled
     def check(optimizer: Any, *_: object) -> None:
         nonlocal is_due
-        if is_due and optimizer is not known() and is_training_step(optimizer):
+        if is_due and optimizer not in known and is_training_step(optimizer):
             is_due = False
             say("this training stage is not synchronized, because the run has ended. Launch one run per stage.")
 

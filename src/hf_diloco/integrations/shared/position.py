@@ -23,6 +23,7 @@ from typing import Any
 from hf_diloco.data.sources.source import Source
 from hf_diloco.errors import ConfigError
 from hf_diloco.integrations.shared.membership import Membership, inner_optimizer
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.protocol.ancestry import Relation
 from hf_diloco.protocol.recipe_batch import RecipePosition
 from hf_diloco.storage.files import building, link_tree
@@ -106,10 +107,12 @@ def relation_of(saved: Mapping[str, Any], member: Membership) -> Relation:
 
 def forget_rolled_back(saved: Mapping[str, Any], member: Membership, optimizer: Any) -> None:
     """Reset the optimizer if it was loaded from a checkpoint that a rollback has discarded. Call this after joining."""
-    inner = inner_optimizer(optimizer)
+    members = members_of(inner_optimizer(optimizer))
     # ZeRO and other wrappers expect their state to exist.
-    if relation_of(saved, member) is Relation.UNDONE and type(inner).__module__.startswith("torch.optim."):
-        inner.state.clear()
+    can_clear = bool(members) and all(type(one).__module__.startswith("torch.optim.") for one in members)
+    if relation_of(saved, member) is Relation.UNDONE and can_clear:
+        for one in members:
+            one.state.clear()
         member.learner.optimizer_state.begin_empty()
         logger.warning("%s. The restored state was from undone steps.", member.learner.optimizer_state.origin)
 

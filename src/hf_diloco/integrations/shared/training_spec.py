@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from hf_diloco.integrations.shared.schedules import declared_steps, num_steps, unwrap
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.weight_decay import is_decay_scalable, uses_muon
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE, TrainingSpec
 
@@ -27,7 +28,7 @@ def describe_training(
     if not groups:
         return None
     unwrapped = getattr(optimizer, "optimizer", optimizer)  # ZeRO wraps it
-    name = type(unwrapped).__name__
+    names = [type(member).__name__ for member in members_of(unwrapped)]
     defaults = getattr(unwrapped, "defaults", {})
     scheduler, steps_per_update = unwrap(scheduler)
     scheduled_rates = _peak_rates(scheduler, groups) if num_steps(scheduler) is not None else ()
@@ -38,8 +39,8 @@ def describe_training(
     is_end_unknown = counts_batches and 0 < own_steps < (1 - LENGTH_TOLERANCE) * last_step
     return TrainingSpec(
         # Machines may use fused, offloaded or 8-bit implementations.
-        optimizer=_with_betas("Adam" if "Adam" in name else name, defaults),
-        optimizer_label=_with_betas(name, defaults),
+        optimizer=_with_betas(" and ".join("Adam" if "Adam" in name else name for name in names), defaults),
+        optimizer_label=_with_betas(" and ".join(names), defaults),
         peak_rates=scheduled_rates or _distinct([defaults.get("lr")]),
         weight_decays=_distinct(group.get("weight_decay") for group in groups),
         scheduler=_scheduler_name(scheduler) if scheduled_rates else "",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.weight_decay import unwrap_optimizer, uses_muon
 
 # These are implementations of the same rule. Variants that tune their own rate or need no schedule have other names.
@@ -13,7 +14,10 @@ _ADAM = re.compile(r"(Paged|Fused|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
 
 def is_scalable(optimizer: Any) -> bool:
     """Return whether an optimizer is Adam or Muon, for which the scaling with the batch is measured."""
-    return bool(_ADAM.fullmatch(type(unwrap_optimizer(optimizer)).__name__)) or uses_muon(optimizer)
+    members = members_of(optimizer)
+    return bool(members) and all(
+        _ADAM.fullmatch(type(unwrap_optimizer(member)).__name__) or uses_muon(member) for member in members
+    )
 
 
 class MomentumScaling:

@@ -6,18 +6,38 @@ import math
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from hf_diloco.errors import DiLoCoWarning
 from hf_diloco.learner.optimizer.damped_rate import DampedRate
+from hf_diloco.learner.optimizer.joint import members_of
 from hf_diloco.learner.optimizer.momentum import MomentumScaling
 from hf_diloco.learner.optimizer.script_rate import ScriptRate
 from hf_diloco.learner.optimizer.second_beta import RaisedBeta, resume_rescaling
 from hf_diloco.learner.optimizer.step_hooks import around_steps, change_rates, restore_rates, scheduled_rates
 from hf_diloco.learner.optimizer.weight_decay import scale_weight_decay, unwrap_optimizer
 from hf_diloco.protocol.schedule import Schedule
+
+
+@dataclass
+class _Member:
+    """One of the optimizers that the script steps."""
+
+    optimizer: Any
+    damping: DampedRate
+    raised_beta: RaisedBeta
+    undamped_rate: float | None = None  # of its latest step
+
+    def make_hidden_changes(self, schedule: Schedule) -> None:
+        self.damping.lower(schedule.damping_factor)
+        self.raised_beta.apply(schedule.memory_factor)
+
+    def undo_hidden_changes(self) -> None:
+        self.raised_beta.restore()
+        self.damping.restore()
 
 
 class StepScaling:
@@ -31,75 +51,79 @@ class StepScaling:
         schedule: The latest schedule from the syncer, advanced by the steps since.
         learning_rate: The largest rate of the latest step, without the warm-up of a learner that joins late.
         script_rate: Limits a rate that the script sets itself.
-        damping: Applies the schedule's damping, and tells whether the latest step has followed it.
     """
 
     def __init__(self, optimizer: Any) -> None:
         self.schedule = Schedule()
         self.learning_rate: float | None = None
         self.script_rate = ScriptRate()
-        self.damping = DampedRate(optimizer)
-        self._optimizer = optimizer
-        self._raised_beta = RaisedBeta(optimizer)
+        self._members = [_Member(one, DampedRate(one), RaisedBeta(one)) for one in members_of(optimizer) or [None]]
         self._hooks = ExitStack()
-        self._undamped_rate: float | None = None  # of the current step
+        self._limit_factor = 1.0
         self._has_warned = False
+
+    @property
+    def damping(self) -> DampedRate:
+        """Tells whether the latest step has followed the schedule's damping."""
+        return next((one for one in self._members if one.damping.obstacle), self._members[0]).damping
 
     def begin(self, decay_factor: float) -> None:
         """Start scaling the optimizer's steps, with the decay factor that applies until the first schedule."""
         self.schedule = Schedule(decay_factor=decay_factor)
-        optimizer = self._optimizer
-        if not hasattr(optimizer, "param_groups"):
-            return
+        for member in self._members:
+            if hasattr(member.optimizer, "param_groups"):
+                self._add_hooks(member)
+
+    def _add_hooks(self, member: _Member) -> None:
+        optimizer = member.optimizer
+
+        def during_steps(change: Callable[[], None], undo: Callable[[], None], **options: Any) -> None:
+            self._hooks.callback(around_steps(optimizer, before=change, undo=undo, **options))
+
         resume_rescaling(optimizer)
         momentum = MomentumScaling(optimizer)
-        self._during_steps(self._make_hidden_changes, self._undo_hidden_changes, is_innermost=True)
+        during_steps(lambda: member.make_hidden_changes(self.schedule), member.undo_hidden_changes, is_innermost=True)
         self._hooks.callback(scale_weight_decay(optimizer, lambda: self.schedule.decay_factor))
-        self._during_steps(self._scale_rates, lambda: restore_rates(optimizer), after=self._end_step)
-        self._during_steps(lambda: momentum.scale(self.schedule.momentum_power), momentum.restore)
-
-    def _during_steps(self, change: Callable[[], None], undo: Callable[[], None], **options: Any) -> None:
-        self._hooks.callback(around_steps(self._optimizer, before=change, undo=undo, **options))
+        during_steps(
+            lambda: self._scale_rates(member), lambda: restore_rates(optimizer), after=lambda: self._end_step(member)
+        )
+        during_steps(lambda: momentum.scale(self.schedule.momentum_power), momentum.restore)
 
     def end(self) -> None:
         """Stop scaling. Safe to call more than once."""
         self._hooks.close()
 
-    def _make_hidden_changes(self) -> None:
-        self.damping.lower(self.schedule.damping_factor)
-        self._raised_beta.apply(self.schedule.memory_factor)
+    def _scale_rates(self, member: _Member) -> None:
+        optimizer = member.optimizer
+        if member is self._members[0]:  # One optimizer stands for the schedule of all.
+            self._limit_factor = self._limit_of(optimizer)
+        if (factor := self.schedule.undamped_factor * self._limit_factor) != 1:
+            change_rates(optimizer, lambda rate: rate * factor)
+            self._warn_of_own_rates(optimizer, factor)
+        scheduled = largest_rate(optimizer)
+        member.undamped_rate = None if scheduled is None else scheduled * factor
 
-    def _undo_hidden_changes(self) -> None:
-        self._raised_beta.restore()
-        self.damping.restore()
+    def _end_step(self, member: _Member) -> None:
+        member.damping.end_step()
+        known = [one for one in self._members if one.undamped_rate is not None]
+        rates = (one.damping.applied_factor * (one.undamped_rate or 0.0) for one in known)
+        self.learning_rate = max(rates, default=None)
 
-    def _scale_rates(self) -> None:
-        if (factor := self.schedule.undamped_factor * self._limit_factor()) != 1:
-            change_rates(self._optimizer, lambda rate: rate * factor)
-            self._warn_of_own_rates(factor)
-        scheduled = largest_rate(self._optimizer)
-        self._undamped_rate = None if scheduled is None else scheduled * factor
-
-    def _end_step(self) -> None:
-        self.damping.end_step()
-        rate = self._undamped_rate
-        self.learning_rate = None if rate is None else rate * self.damping.applied_factor
-
-    def _limit_factor(self) -> float:
-        rate = largest_rate(self._optimizer)
+    def _limit_of(self, optimizer: Any) -> float:
+        rate = largest_rate(optimizer)
         if rate is None:
             return 1.0
-        initial = getattr(unwrap_optimizer(self._optimizer), "defaults", {}).get("lr")
+        initial = getattr(unwrap_optimizer(optimizer), "defaults", {}).get("lr")
         # A tensor is shared with the groups, so it does not keep the initial value.
         unit = initial if isinstance(initial, float) and initial > 0 else 1.0
         return self.script_rate.step(rate / unit, self.schedule.rate_limit)
 
-    def _warn_of_own_rates(self, factor: float) -> None:
-        groups = self._optimizer.param_groups
+    def _warn_of_own_rates(self, optimizer: Any, factor: float) -> None:
+        groups = optimizer.param_groups
         if not self._has_warned and any(group["lr"] is None or group.get("relative_step") for group in groups):
             self._has_warned = True
             warnings.warn(
-                f"The run multiplies the learning rate by {factor:g}, but {type(self._optimizer).__name__} computes "
+                f"The run multiplies the learning rate by {factor:g}, but {type(optimizer).__name__} computes "
                 "its own rate and ignores this. Give it an explicit lr (for Adafactor, with relative_step=False).",
                 DiLoCoWarning,
                 stacklevel=2,

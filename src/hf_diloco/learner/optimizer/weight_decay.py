@@ -12,6 +12,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from hf_diloco.learner.optimizer.joint import JointOptimizer, members_of
 from hf_diloco.learner.optimizer.step_hooks import around_steps
 
 
@@ -40,18 +41,20 @@ def scale_weight_decay(optimizer: Any, factor: float | Callable[[], float]) -> C
 
 def is_decay_scalable(optimizer: Any) -> bool:
     """Return whether :func:`scale_weight_decay` has an effect on an optimizer."""
-    return bool(_decoupled_groups(optimizer))
+    return any(map(_decoupled_groups, members_of(optimizer)))
 
 
 def normalizes_gradients(optimizer: Any) -> bool:
     """Return whether an optimizer is like Adam or Muon, whose steps do not depend on the scale of the gradients."""
+    if isinstance(optimizer, JointOptimizer):
+        return all(map(normalizes_gradients, optimizer.members))
     groups = getattr(optimizer, "param_groups", ())
     return _is_muon(optimizer) or (bool(groups) and all("betas" in group or is_muon_group(group) for group in groups))
 
 
 def uses_muon(optimizer: Any) -> bool:
     """Return whether an optimizer is Muon, or combines it with another."""
-    return _is_muon(optimizer) or any(map(is_muon_group, getattr(optimizer, "param_groups", ())))
+    return any(map(_is_muon, members_of(optimizer))) or any(map(is_muon_group, getattr(optimizer, "param_groups", ())))
 
 
 def unwrap_optimizer(optimizer: Any) -> Any:
