@@ -254,7 +254,7 @@ def test_non_finite_update_leaves_accumulator_unchanged(name, bad):
 def test_accumulator_raises_on_invalid_use():
     with pytest.raises(
         ValueError,
-        match="merge must be one of auto, orthogonal, rda, rda-per-tensor, average, balanced, rms, got 'median'",
+        match="merge must be one of rms, rda, rda-per-tensor, average, got 'median'",
     ):
         MergeAccumulator(FRAGMENT, "median")
     accumulator = MergeAccumulator(FRAGMENT, "rda")

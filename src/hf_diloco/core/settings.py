@@ -74,7 +74,6 @@ PRESETS: dict[str, dict[str, Any]] = {
     },
 }
 MAX_SYNCER_SHARDS = 512
-DefaultNumber, DEFAULT_NUM_FRAGMENTS = int, 24
 _type_hints = functools.cache(typing.get_type_hints)
 
 

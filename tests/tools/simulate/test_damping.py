@@ -195,8 +195,8 @@ def test_blocks_fit_the_time_of_the_syncer(step_seconds, block_rows, monkeypatch
 
 
 def test_early_merges_give_way_to_damping():
-    run = on_one_core(0.75, sync_every=SyncerConfig().sync_every).finished()
-    undamped = on_one_core(0.75, sync_every=SyncerConfig().sync_every, damping="off").finished()
+    run = on_one_core(0.75, sync_every="auto").finished()
+    undamped = on_one_core(0.75, sync_every="auto", damping="off").finished()
     assert (run.status.damping_obstacles, set(run.block_rows)) == ({}, {64})
     assert run.mean_interval > 1.5 * undamped.mean_interval
 
