@@ -48,7 +48,7 @@ REVERTS = {
     ),
     "learners keep their own learning rates": (
         "schedule: the peak rates differ",
-        Edit("syncer/learners/admission.py", "return factor or 1.0", "return 1.0"),
+        Edit("syncer/learners/training_differences.py", "_rate_factor(own, shared) or 1.0", "1.0"),
     ),
     "a restart after a rollback ends the run": (
         "early end:",
