@@ -93,6 +93,7 @@ def predict(job: Job) -> Forecast:
         shapes={"all": (job.num_parameters,)},
         num_steps=job.num_steps,
         accumulation=job.accumulation,
+        device_batch=1,
         uses_muon=job.uses_muon,
         is_adapter=job.is_adapter,
     )

@@ -26,8 +26,9 @@ COMMON_OPTIONS = {
         "recipe_learners", "mirror", "report_to",
     ),
     "plan": (
-        "num_learners", "job_steps", "step_seconds", "gradient_accumulation_steps", "lora_rank", "muon", "line_mbit",
-        "download_mbps", "syncer_line_mbit", "syncer_memory_gb", "syncer_cores", "spot", "price_per_gb", "details",
+        "num_learners", "job_steps", "step_seconds", "gradient_accumulation_steps", "per_device_train_batch_size",
+        "lora_rank", "muon", "line_mbit", "download_mbps", "syncer_line_mbit", "syncer_memory_gb", "syncer_cores",
+        "spot", "price_per_gb", "details",
     ),
     "chaos": (
         "num_learners", "minutes", "every_seconds", "kinds", "seed", "compare", "step_seconds", "accelerate_config",

@@ -16,6 +16,7 @@ LLAMA = {
     "architectures": ["LlamaForCausalLM"], "model_type": "llama", "vocab_size": 1000, "hidden_size": 64,
     "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 4, "tie_word_embeddings": True,
 }  # fmt: skip
+WHOLE_BATCHES = "--per-device-train-batch-size", 1
 CORES = "--syncer-cores", 16
 
 
@@ -58,8 +59,16 @@ def test_default_output_has_eight_rows_with_the_total_and_its_price(hf_diloco):
     total = figure(out, "total traffic +# GB")
     assert total == pytest.approx(4 * (figure(out, "# GB up") + figure(out, "# GB down")), rel=0.01)
     assert figure(out, "price of the traffic +#") == pytest.approx(0.05 * total, rel=0.01)
-    assert "Pass the script's --gradient-accumulation-steps" in out
-    assert "up to 4 times as much" in out
+    assert "Pass the script's" not in out
+
+
+def test_learners_divide_trainers_default_batch_unless_another_is_stated(hf_diloco):
+    words = "plan", "1M", "--learners", 16, "--job-steps", 2400, "--details"
+    out = hf_diloco(*words)[1]
+    assert "1,200, of 0.125 s each" in out
+    assert "Pass the script's --gradient-accumulation-steps and --per-device-train-batch-size" in out
+    assert "up to 2 times as much" in out
+    assert "2,400, of 0.0625 s each" in hf_diloco(*words, "--per-device-train-batch-size", 16)[1]
 
 
 @pytest.mark.parametrize(
@@ -74,7 +83,7 @@ def test_default_output_has_eight_rows_with_the_total_and_its_price(hf_diloco):
     ],
 )
 def test_learners_of_a_recipe_divide_the_accumulation(hf_diloco, accumulation, words, num_steps):
-    fixed = "--learners", 4, "--sync-every", 12, "--wire-format", "bf16", "--details"
+    fixed = "--learners", 4, "--sync-every", 12, "--wire-format", "bf16", "--details", *WHOLE_BATCHES
     out = hf_diloco("plan", "1M", *fixed, "--gradient-accumulation-steps", accumulation, *words)[1]
     assert f"{num_steps:,}, of {600 / num_steps:g} s each" in out
     assert figure(out, "# MB up") == pytest.approx(2 * num_steps / 12, rel=0.03)
@@ -82,7 +91,7 @@ def test_learners_of_a_recipe_divide_the_accumulation(hf_diloco, accumulation, w
 
 
 def test_muon_and_crashes_add_traffic_and_crashes_add_time(hf_diloco):
-    words = "plan", "100M", "--step-seconds", 40, "--job-steps", 4000
+    words = "plan", "100M", "--step-seconds", 40, "--job-steps", 4000, *WHOLE_BATCHES
     plain, muon, spot = (hf_diloco(*words, *more)[1] for more in ((), ("--muon",), ("--spot",)))
     for out in (muon, spot):
         assert figure(out, "total traffic +# GB") > 2 * figure(plain, "total traffic +# GB")
@@ -92,8 +101,8 @@ def test_muon_and_crashes_add_traffic_and_crashes_add_time(hf_diloco):
 
 @pytest.mark.parametrize(("num_learners", "num_merges", "row"), [(4, 100, 0), (4, 30, 1), (5, 100, 2), (16, 100, 2)])
 def test_speedup_at_equal_loss_has_the_measured_range(hf_diloco, num_learners, num_merges, row):
-    job_steps = 24 * num_merges * num_learners
-    out = hf_diloco("plan", "1M", "--learners", num_learners, "--sync-every", 24, "--job-steps", job_steps)[1]
+    words = "--learners", num_learners, "--sync-every", 24, "--job-steps", 24 * num_merges * num_learners
+    out = hf_diloco("plan", "1M", *words, *WHOLE_BATCHES)[1]
     measured = MEASURED_EFFICIENCIES[row]
     expected = num_learners * measured.lowest, num_learners * measured.highest
     assert (figure(out, "equal loss +# to"), figure(out, "to #, extrapolated")) == pytest.approx(expected, abs=0.1)
@@ -110,7 +119,7 @@ def test_speedup_at_equal_loss_has_the_measured_range(hf_diloco, num_learners, n
     ],
 )
 def test_no_speedup_is_promised_outside_the_measurements(hf_diloco, words):
-    assert re.search("equal loss +(not measured|measured only)", hf_diloco("plan", "1M", *words)[1])
+    assert re.search("equal loss +(not measured|measured only)", hf_diloco("plan", "1M", *words, *WHOLE_BATCHES)[1])
 
 
 def test_lora_is_suggested_if_all_weights_strain_the_hardware(hf_diloco, model):
@@ -140,7 +149,7 @@ def test_plan_recommends_settings_for_low_bandwidth(hf_diloco):
 
 def test_plan_accepts_different_rates_up_and_down(hf_diloco):
     site = "--learners", 4, "--step-seconds", 3, "--upload-mbps", 20, "--download-mbps", 100
-    out = hf_diloco("plan", "1B", *site, "--syncer-bandwidth-mbps", 1000, *CORES)[1]
+    out = hf_diloco("plan", "1B", *site, "--syncer-bandwidth-mbps", 1000, *CORES, *WHOLE_BATCHES)[1]
     assert "every 47 steps in int2 up and int4 down" in out
     assert "--run-dir runs/a --expected-learners 4 --recipe-learners 1\n" in out
 
@@ -159,7 +168,7 @@ def test_plan_says_whether_a_second_machine_pays(hf_diloco):
 @pytest.mark.parametrize(("num_learners", "total_steps", "warns"), [(2, 2000, False), (3, 60, True)])
 def test_plan_warns_of_large_batch_and_few_merges(hf_diloco, num_learners, total_steps, warns):
     run = ["--recipe-learners", 1, "--num-learners", num_learners, "--total-steps", total_steps, "--sync-every", 24]
-    out = hf_diloco("plan", "1B", *run, *CORES)[1]
+    out = hf_diloco("plan", "1B", *run, *CORES, *WHOLE_BATCHES)[1]
     assert ("The combined batch would be" in out, "would be merged only" in out) == (warns, warns)
 
 

@@ -109,6 +109,15 @@ def plan(
             min=1, max=_MAX_ACCUMULATION, show_default="1", help="Batches in one optimizer step of the script."
         ),
     ] = None,
+    per_device_train_batch_size: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=_MAX_ACCUMULATION,
+            show_default="8",
+            help="Examples in a batch on one device. Pass 1 if learners cannot divide it, as with a contrastive loss.",
+        ),
+    ] = None,
     muon: Annotated[
         bool, typer.Option("--muon", help="The script uses Muon, for which a run merges more often.")
     ] = False,
@@ -153,6 +162,7 @@ def plan(
         shapes=shapes,
         num_steps=job_steps,
         accumulation=gradient_accumulation_steps,
+        device_batch=per_device_train_batch_size,
         num_ranks=nproc_per_learner,
         uses_muon=muon,
         is_adapter=lora_rank is not None,

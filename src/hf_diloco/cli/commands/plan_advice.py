@@ -10,7 +10,7 @@ from hf_diloco.cli.commands.plan_rows import LONG_SYNC_EVERY, cores, figures, si
 from hf_diloco.core.quality_warnings import few_merges_warning, large_batch_warning
 from hf_diloco.launcher.commands import as_flags
 from hf_diloco.protocol.syncer.transfers.link_policy import SMALLEST_FORMAT
-from hf_diloco.tools.simulate.forecast import Forecast
+from hf_diloco.tools.simulate.forecast import DEFAULT_DEVICE_BATCH, Forecast
 from hf_diloco.tools.simulate.merge_cost import SyncerCpu
 from hf_diloco.tools.simulate.plan import Needs, Site
 from hf_diloco.tools.simulate.syncer_size import CORE_COUNTS
@@ -75,10 +75,12 @@ def missing_inputs(forecast: Forecast) -> Iterator[str]:
             f": {config.total_tokens:,} divided by the tokens in a step of one machine" if config.total_tokens else ""
         )
         yield f"The {forecast.job_steps:,} steps are an example. For your job, pass --job-steps{hint}."
-    if forecast.script.accumulation is None and round(forecast.batch_growth, 1) > 1:
+    script = forecast.script
+    if script.accumulation is None and script.device_batch is None and round(forecast.batch_growth, 1) > 1:
         yield (
-            "Pass the script's --gradient-accumulation-steps. These estimates assume 1. With more, the learners take "
-            f"shorter steps, and may send up to {figures(forecast.batch_growth)} times as much."
+            "Pass the script's --gradient-accumulation-steps and --per-device-train-batch-size. These estimates assume "
+            f"1 and {DEFAULT_DEVICE_BATCH}. With more, the learners take shorter steps, and may send up to "
+            f"{figures(forecast.batch_growth)} times as much."
         )
 
 

@@ -20,6 +20,7 @@ from hf_diloco.tools.simulate.merge_cost import SyncerCpu
 from hf_diloco.tools.simulate.plan import Needs, Site, goodput, recommended
 from hf_diloco.tools.simulate.syncer_size import sized_syncer
 
+DEFAULT_DEVICE_BATCH = 8  # This is Trainer's.
 EXAMPLE_NUM_STEPS = 10_000
 
 
@@ -49,6 +50,7 @@ class Script:
         shapes: The shapes of the trainable tensors, by name.
         num_steps: The optimizer steps that one machine needs for the whole job, if the user has stated them.
         accumulation: The batches in one of these steps, if the user has stated them.
+        device_batch: The examples of a batch on one device, if the user has stated them.
         num_ranks: The processes of one machine.
         uses_muon: Whether the optimizer is Muon.
         is_adapter: Whether the trainable tensors are LoRA adapters.
@@ -57,6 +59,7 @@ class Script:
     shapes: Mapping[str, Sequence[int]]
     num_steps: int | None = None
     accumulation: int | None = None
+    device_batch: int | None = None
     num_ranks: int = 1
     uses_muon: bool = False
     is_adapter: bool = False
@@ -97,7 +100,8 @@ class Forecast:
         self.seconds_alone = self.job_steps * site.step_seconds
 
         accumulation = script.accumulation or 1
-        learners = [Contributor(examples_per_second=1.0, part_size=1.0, num_parts=accumulation)] * site.num_learners
+        num_slices = script.device_batch or DEFAULT_DEVICE_BATCH
+        learners = [Contributor(1.0, part_size=1.0, num_parts=accumulation, num_slices=num_slices)] * site.num_learners
         counts = divide_batch(recipe_learners * accumulation, learners)
         self.batch_growth = batch_growth(recipe_learners * accumulation, learners, counts)
         batch_share = counts[0] / accumulation
