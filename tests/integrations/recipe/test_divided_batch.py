@@ -1,7 +1,7 @@
 """Tests that the parts of a divided device batch add up to the whole, and that other losses keep their batch."""
 
 import itertools
-import logging
+import re
 
 import datasets
 import pytest
@@ -53,8 +53,8 @@ def assert_parts_add_up(whole, parts):
     assert not torch.allclose(parts[-1], whole, rtol=0.1)
 
 
-def said(caplog):
-    return [text.partition("This learner ")[2] for text in caplog.messages if "This learner" in text]
+def said(capsys):
+    return re.findall(r"\[learner 0\] ((?:divides|keeps) .*)", capsys.readouterr().err)
 
 
 class Gradients(TrainerCallback):
@@ -122,8 +122,7 @@ def arguments_of(tmp_path):
 
 
 @pytest.mark.parametrize("build", [plain, own_mean, sft, packed_sft, dpo])
-def test_weighted_gradients_of_a_trainers_unequal_parts_add_up(run, tmp_path, caplog, build):
-    caplog.set_level(logging.INFO, "hf_diloco")
+def test_weighted_gradients_of_a_trainers_unequal_parts_add_up(run, tmp_path, capsys, build):
     alone = build(arguments_of(tmp_path) | {"num_train_epochs": 1})
     alone.add_callback(whole := Gradients())
     alone.train()
@@ -133,7 +132,7 @@ def test_weighted_gradients_of_a_trainers_unequal_parts_add_up(run, tmp_path, ca
     DiLoCoCallback(plugin(0), link=lambda: run.hub.connect(0)).attach(trainer)
     run.train(trainer)
     assert_parts_add_up(whole.values[0], parts.values)
-    assert said(caplog) == ["divides the script's device batch of 8 examples."]
+    assert said(capsys) == ["divides the script's device batch of 8 examples."]
 
 
 def encoder(*layers):
@@ -212,12 +211,11 @@ def test_weighted_gradients_of_a_loops_unequal_parts_add_up(accelerator, learner
         ((), squared_error, {"drop_last": True}, "a script with drop_last may rely on the size of its batches"),
     ],
 )
-def test_loop_keeps_its_batch_and_says_why(learner, caplog, layers, loss_of, options, reason):
-    caplog.set_level(logging.INFO, "hf_diloco")
+def test_loop_keeps_its_batch_and_says_why(learner, capsys, layers, loss_of, options, reason):
     sizes, _ = train_loop(learner(), model := encoder(*layers), loss_of, NUM_EPOCHS, **options)
     assert sizes == [BATCH_SIZE] * NUM_EPOCHS
     override = "To divide it anyway, set HF_DILOCO_DIVIDE_BATCH=on."
-    assert said(caplog) == [f"keeps the script's device batch, because {reason}. {override}"]
+    assert said(capsys) == [f"keeps the script's device batch, because {reason}. {override}"]
     assert not any(module._forward_hooks for module in model.modules())
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import logging
+import contextlib
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -21,8 +22,6 @@ from hf_diloco.learner.follower import Follower
 from hf_diloco.learner.leader import Leader
 from hf_diloco.learner.uncompiled import uncompiled
 from hf_diloco.protocol.schedule import StepSpec
-
-logger = logging.getLogger(__name__)
 
 _NUM_MEASURED_LOSSES = 2  # A loop may call `backward` once for each of its losses.
 _MAX_PROBED_STEPS = 3
@@ -114,7 +113,7 @@ class BatchDivision:
         share = round(step_share * num_batches, 9)
         if self._probe is not None:
             self._collect_findings()
-        elif self._verdict is None and share < 1:
+        elif self._verdict is None and (share < 1 or learner.schedule.batch_growth > 1):
             self._probe = LossProbe(self._model, may_differentiate=not self._is_sharded)
         if self.step.divides_batch is None and self._verdict is not None and (is_ready or not self._verdict.divides):
             self.step = self.step._replace(divides_batch=self._verdict.divides)
@@ -176,7 +175,8 @@ class BatchDivision:
             text += f" device batch, because {verdict.reason}." + ("" if verdict.is_final else f" {_OVERRIDE}")
         if text not in self._said:
             self._said.add(text)
-            logger.info("[learner %d · step %d] This learner %s", learner.learner_id, learner.global_step, text)
+            with contextlib.suppress(OSError):  # A full disk or a closed terminal must not end training.
+                print(f"[learner {learner.learner_id}] {text}", file=sys.stderr, flush=True)
 
 
 def _with_data(step: StepSpec, source: Source | None) -> StepSpec:

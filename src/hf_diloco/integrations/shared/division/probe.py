@@ -20,7 +20,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from hf_diloco.data.tokens import UncopiedHook
 from hf_diloco.integrations.shared.division.models import has_known_loss
-from hf_diloco.integrations.shared.division.reduction import Reduction
+from hf_diloco.integrations.shared.division.reduction import Reduction, is_ddp_output
 from hf_diloco.integrations.shared.overrides import Hooks
 
 
@@ -98,9 +98,10 @@ class LossProbe:
                 found.append(edge)
                 continue
             operands = node.next_functions
-            if node.name() == "_DDPSinkBackward":  # It passes each output of the model through.
+            if is_ddp_output(node):
                 operands = operands[index : index + 1]
-                self._may_differentiate = False
+                # With a static graph, DDP would take this pass for the first real one.
+                self._may_differentiate &= not node.ddp_weakref().static_graph
             elif isinstance(node, BackwardCFunction):
                 return []
             pending += (operand for operand in operands if operand[0] is not None and operand not in seen)

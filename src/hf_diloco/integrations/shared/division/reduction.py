@@ -12,6 +12,11 @@ _MEAN, _SUM = 1, 2
 _SCALAR_OPERATIONS = ("AddBackward", "MulBackward", "DivBackward", "ToCopyBackward")
 
 
+def is_ddp_output(node: Any) -> bool:
+    """Return whether DDP has added a node, which passes each output of the model through."""
+    return bool(node.name() == "_DDPSinkBackward")
+
+
 class Reduction(NamedTuple):
     """The operation that has reduced the first term of a loss.
 
@@ -27,10 +32,13 @@ class Reduction(NamedTuple):
     def of(cls, loss: Tensor) -> Reduction:
         """Follow a loss back through its factors and added terms."""
         node: Any = loss.grad_fn
-        division = None
-        while node is not None and node.name().startswith(_SCALAR_OPERATIONS):
-            division = node if node.name() == "DivBackward0" else None
-            node = next(operand for operand, _ in node.next_functions if operand is not None)
+        index, division = loss.output_nr, None
+        while node is not None and (is_ddp_output(node) or node.name().startswith(_SCALAR_OPERATIONS)):
+            if is_ddp_output(node):
+                node, index = node.next_functions[index] if index < len(node.next_functions) else (None, 0)
+            else:
+                division = node if node.name() == "DivBackward0" else None
+                node, index = next(operand for operand in node.next_functions if operand[0] is not None)
         return cls(node, division)
 
     @property
