@@ -177,8 +177,12 @@ def _substitutes() -> dict[object, object]:
     }
 
 
+class _Module(SimpleNamespace):
+    """Unlike its base class, this allows the weak reference that an override holds."""
+
+
 def _like(module: ModuleType, **changed: object) -> SimpleNamespace:
-    return SimpleNamespace(**vars(module) | changed)
+    return _Module(**vars(module) | changed)
 
 
 def send_signal(pid: int, number: int) -> None:
