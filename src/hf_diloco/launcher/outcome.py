@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from hf_diloco.data.leases.coverage import describe_sum
 from hf_diloco.storage.resume_command import RunCommands
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.status_file import Status
@@ -78,7 +79,7 @@ def progress_lines(result: RunResult, status: Status, seconds: float) -> list[st
         return lines
     trained = f"Trained on {count(status.tokens.merged)} tokens"
     if status.coverage:
-        trained += f" in {count(sum(dataset.num_trained for dataset in status.coverage))} examples"
+        trained += f" in {describe_sum(status.coverage, lambda dataset: dataset.num_trained, count)}"
     if status.training_loss is not None:
         trained += f"; last training loss {loss(status.training_loss)}"
     lines += filter(None, [trained, saved_loss_line(status), last_evaluation_line(status)])

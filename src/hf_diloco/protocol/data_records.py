@@ -18,6 +18,7 @@ UNLIMITED = 1 << 52  # more positions or steps than any run has
 
 Order = Literal["random", "sequential", "by_length", "sampler", "stream"]
 
+BATCH_STREAM = "batches"  # begins the fingerprint of a stream that makes its own batches
 FILE_SIZE = 1 << 30  # positions reserved for one file
 COMPONENT_SIZE = FILE_SIZE << 24  # positions of one source; MAX_COMPONENTS of them fit the integers of a message
 MAX_COMPONENTS = 128
@@ -272,6 +273,12 @@ class DataSpec(NamedTuple):
     def lacks_content_keys(self) -> bool:
         """Whether the learner has to hash its files before a run with keys of version 1 can recognize them."""
         return self.shards is not None and self.shards.content_keys is None
+
+    @property
+    def unit(self) -> str:
+        """What the positions count. Batches that vary in size, or that a stream makes, are assigned as a whole."""
+        counts_batches = self.dataset.startswith(BATCH_STREAM) or (self.sample is not None and self.sample.batch_ends)
+        return "batches" if counts_batches else "examples"
 
     def position_after(self, num_steps: int) -> int:
         """Return the number of examples that a single learner reads in ``num_steps`` steps."""

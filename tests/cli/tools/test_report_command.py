@@ -87,4 +87,4 @@ def test_data_coverage_is_read_from_last_checkpoint(hf_diloco, tmp_path):
     assert hf_diloco("report", run)[0] == 0
     section = (run / "report.html").read_text().partition("<h2>Data coverage")[2]
     cells = re.findall("<td[^>]*>(.*?)</td>", section)
-    assert cells == ["&lt;b&gt;", "0, 1", "unknown", "1,200", "8", "unknown", "4", "1"]
+    assert cells == ["&lt;b&gt;", "0, 1", "examples", "unknown", "1,200", "8", "unknown", "4", "1"]

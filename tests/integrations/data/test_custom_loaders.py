@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from accelerate import PartialState
-from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, SkipBatchSampler
+from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, SkipBatchSampler, prepare_data_loader
 from test_distributed_data import batches, coverage, learner, reads, table
 from torch.utils.data import (
     BatchSampler,
@@ -22,8 +22,10 @@ from torch.utils.data import (
     RandomSampler,
     WeightedRandomSampler,
 )
+from transformers.trainer_pt_utils import BatchRebalanceSampler
 
 from hf_diloco import shard_dataset
+from hf_diloco.data.leases.coverage import Coverage
 from hf_diloco.data.readers.indexed import TableReader
 from hf_diloco.data.readers.sequential import StreamReader
 from hf_diloco.data.sources.fingerprint import probe_table
@@ -177,6 +179,36 @@ def test_per_rank_samplers_match_single_rank_order():
     assert {one.spec.epoch_size for one in (alone, *ranks)} == {SIZE}
     for rank, source in enumerate(ranks):
         assert read_epoch(source) == [batch.tolist() for batch in SeededBatches(rank, 2)]
+
+
+def test_rebalanced_ranks_read_their_own_batches_which_are_counted_as_batches():
+    PartialState(cpu=True)
+    rows = [{"input_ids": torch.tensor([number])} for number in range(40)]
+    found = []
+    for rank in range(2):
+        sampler = BatchRebalanceSampler([1 + number**2 % 50 for number in range(40)], 8, 2, 2, rank=rank)
+        loader = prepare_data_loader(DataLoader(rows, batch_sampler=sampler), num_processes=2, process_index=rank)
+        loader.batch_sampler.num_processes, loader.batch_sampler.process_index = 1, 0  # as Trainer does
+        source = describe(loader, 2, rank, 2)
+        assert (source.order.is_per_rank, source.spec.epoch_size, source.spec.unit) == (True, 20, "batches")
+        assert read_epoch(source) == list(sampler)
+        found += itertools.chain.from_iterable(read_epoch(source))
+    assert sorted(found) == list(range(40))
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        ("uneven", "24 batches trained"),
+        ("list of batches", "22 batches trained"),
+        ("own sampler", "84 examples trained"),
+    ],
+)
+def test_coverage_names_what_it_counts(run, kind, text):
+    run = run()
+    run.train(with_loader(run, 0, LOADERS[kind]))
+    (coverage,) = run.syncer.status()["coverage"]
+    assert str(Coverage(**coverage)).startswith(text)
 
 
 def test_dataloader_subclass_is_kept_and_skip_sampler_is_removed():

@@ -1,11 +1,13 @@
 """Statistics on how much of each dataset a run has trained on.
 
-With packing, an example is one packed row. If the batches vary in size, or a stream makes its own, it is one whole
-batch. If learners find different examples at the same position, the status says that coverage is unknown.
+With packing, an example is one packed row. If the batches vary in size, or a stream makes its own, whole batches are
+counted. If learners find different examples at the same position, the status says that coverage is unknown.
 """
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 _MAX_LISTED_IDS = 16
@@ -59,6 +61,7 @@ class Coverage:
         is_known: False if learners were found to read different examples at the same positions. The other counts then
             say how much was read, but not how much of it was distinct.
         sources: The statistics of each source, for a stream of files.
+        unit: What the numbers count, which is "examples" or "batches".
     """
 
     dataset: str
@@ -71,6 +74,7 @@ class Coverage:
     num_skipped_files: int = 0
     is_known: bool = True
     sources: tuple[SourceCoverage, ...] = ()
+    unit: str = "examples"
 
     def __str__(self) -> str:
         epochs = f" ({self.num_trained / self.num_examples:.2f} epochs)" if self.num_examples else ""
@@ -85,4 +89,14 @@ class Coverage:
             counts += f", {self.num_skipped:,} skipped"
         if self.num_skipped_files:
             counts += f", {self.num_skipped_files:,} unreadable file{'s' * (self.num_skipped_files > 1)} skipped"
-        return f"{self.num_trained:,} examples trained{counts}; {readers}"
+        return f"{self.num_trained:,} {self.unit} trained{counts}; {readers}"
+
+
+def describe_sum(
+    datasets: Iterable[Coverage], count: Callable[[Coverage], int], show: Callable[[int], str] = "{:,}".format
+) -> str:
+    """Add up a number over some datasets, separately for each unit, as in "1,200 examples and 80 batches"."""
+    totals: Counter[str] = Counter()
+    for dataset in datasets:
+        totals[dataset.unit] += count(dataset)
+    return " and ".join(f"{show(total)} {unit}" for unit, total in totals.items())

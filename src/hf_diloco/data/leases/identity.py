@@ -50,7 +50,7 @@ def is_edited_copy(own: DataSpec, other: DataSpec) -> bool:
 
 def describe_dataset(spec: DataSpec) -> str:
     """Describe a dataset in a few words."""
-    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size // max(spec.num_copies, 1):,} examples"
+    size = "a stream" if spec.epoch_size is None else f"{spec.epoch_size // max(spec.num_copies, 1):,} {spec.unit}"
     return f"{size}, fingerprint {spec.dataset}"
 
 

@@ -128,6 +128,7 @@ class DatasetState:
             num_skipped=-(-self.num_skipped // copies) + self.quarantine.num_lost_rows,
             num_skipped_files=self.quarantine.num_lost_files,
             is_known=self.is_consistent,
+            unit=self.spec.unit,
         )
 
 

@@ -32,7 +32,7 @@ from hf_diloco.data.sources.sampler_order import (
 from hf_diloco.data.sources.samplers import NotDistributableError, copy_for_epoch, seed_of, wraps_iterator
 from hf_diloco.data.sources.source import Source, with_batches
 from hf_diloco.errors import ConfigError
-from hf_diloco.protocol.data_records import DataSpec
+from hf_diloco.protocol.data_records import BATCH_STREAM, DataSpec
 
 
 def sampler_source(
@@ -154,7 +154,7 @@ def batch_stream_source(loader: Any, batches_per_step: int) -> Source:
     return Source(
         dataset=dataset,
         loader=DataLoader(dataset, collate_fn=itemgetter(0)),
-        spec=DataSpec("batches", "stream", len(dataset) if isinstance(dataset, Sized) else None, batches_per_step),
+        spec=DataSpec(BATCH_STREAM, "stream", len(dataset) if isinstance(dataset, Sized) else None, batches_per_step),
         batch_size=1,
         first_items=(probe.fingerprints.current,),
         passes=probe.passes,

@@ -37,7 +37,7 @@ from hf_diloco.data.sources.custom_loaders import (
 )
 from hf_diloco.data.sources.fingerprint import probe_table
 from hf_diloco.data.sources.probe import UnorderedStreamError
-from hf_diloco.data.sources.samplers import NotDistributableError
+from hf_diloco.data.sources.samplers import NotDistributableError, own_share
 from hf_diloco.data.sources.source import FileSurvey, Source
 from hf_diloco.data.sources.streams import described, without_rank_split
 from hf_diloco.data.sources.tokenizer_threads import without_tokenizer_threads
@@ -133,8 +133,12 @@ def _prepared_source(
     base, dataset = without_position(loader.base_dataloader), loader.dataset
     batches = _sampler_of(base)
     is_split = getattr(loader, "split_batches", False)
+    is_per_rank = False
     if isinstance(batches, BatchSamplerShard):
-        if batches.num_processes <= num_ranks:  # DeepSpeed also shards the batches within a sequence-parallel group
+        if batches.num_processes == 1 and (share := own_share(batches.batch_sampler)):
+            # Trainer turns the wrapper off for a sampler that serves each rank by itself, as with `batch_rebalance`.
+            (rank, num_ranks), is_per_rank = share, True
+        elif batches.num_processes <= num_ranks:  # DeepSpeed also shards the batches within a sequence-parallel group
             rank = batches.process_index
             num_ranks = batches.num_processes
         is_split = batches.split_batches
@@ -145,7 +149,7 @@ def _prepared_source(
             return _own_batches_source(loader, batches_per_step, rank, num_ranks)
     elif not is_standard or _order_of(batches.sampler) is None or len(batches.sampler) != len(dataset):
         source = sampler_source(
-            base, batches, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=False, is_split=is_split
+            base, batches, batches_per_step, rank=rank, num_ranks=num_ranks, is_per_rank=is_per_rank, is_split=is_split
         )
         return _as_prepared(source, loader, rank, num_ranks) if source.spec.order == "stream" else source
     batch_size = batches.batch_size * (1 if is_split else num_ranks)

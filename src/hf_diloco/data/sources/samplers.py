@@ -14,7 +14,7 @@ from torch.utils.data import Sampler
 
 _INNER_SAMPLERS = ("batch_sampler", "sampler", "batch_samplers", "samplers")
 _SEEDS = ("seed", "base_seed", "data_seed")
-_NUM_PARTS = ("num_replicas", "world_size", "num_shards")
+_NUM_PARTS = ("num_replicas", "world_size", "num_shards", "dp_size")
 _SCRIPT_SEEDS = "_hf_diloco_script_seeds"
 
 
@@ -64,6 +64,15 @@ def copy_for_epoch(sampler: Any, seed: int, epoch: int) -> Any:
         elif type(vars(one).get("epoch")) is int:
             one.epoch = epoch
     return sampler
+
+
+def own_share(sampler: Any) -> tuple[int, int] | None:
+    """Return the rank and the number of ranks of a sampler that yields only its own rank's examples, or None."""
+    for attributes in map(vars, _walk(sampler)):
+        num_ranks = next((attributes[name] for name in _NUM_PARTS if type(attributes.get(name)) is int), 1)
+        if num_ranks > 1 and type(attributes.get("rank")) is int:
+            return attributes["rank"], num_ranks
+    return None
 
 
 def wraps_iterator(sampler: Any) -> bool:

@@ -380,9 +380,10 @@ class Membership:
         if self.feed is not None and position.is_by_epochs:
             num_missing = (position.length - position.latest_num_read) // self.feed.spec.num_copies
             return (
-                f"Learner {learner.learner_id} ran out of epochs or steps while the run had {num_missing:,} examples "
-                f"left. It waits for the other learners. {_HOW_TO_CONTINUE} If the script has a `with DiLoCo(...)` "
-                "block, put the whole epoch loop inside it, or call diloco.leave() to exit without waiting."
+                f"Learner {learner.learner_id} ran out of epochs or steps while the run had {num_missing:,} "
+                f"{self.feed.source.spec.unit} left. It waits for the other learners. {_HOW_TO_CONTINUE} If the script "
+                "has a `with DiLoCo(...)` block, put the whole epoch loop inside it, or call diloco.leave() to exit "
+                "without waiting."
             )
         if not position.length or position.share >= 1 - LENGTH_TOLERANCE:
             return None

@@ -13,7 +13,7 @@ from pathlib import Path
 from hf_diloco.core.settings import SyncerConfig
 from hf_diloco.data.leases.bookmark import read_bookmark
 from hf_diloco.data.leases.catalog import digest_of
-from hf_diloco.data.leases.coverage import Coverage
+from hf_diloco.data.leases.coverage import Coverage, describe_sum
 from hf_diloco.data.leases.identity import describe_dataset, find_dataset
 from hf_diloco.data.leases.ledger import DataLedger
 from hf_diloco.data.leases.matching import changes, matched
@@ -244,7 +244,7 @@ class Distribution:
             learner_ids = sorted({who for one in unread for who in one.learner_ids})
             repeats = "" if self._run_spec.num_epochs else ", while other examples were trained on more than once"
             self._tape.warn(
-                f"{sum(one.num_unread or 0 for one in unread):,} examples of learners {learner_ids} were left unread"
+                f"{describe_sum(unread, lambda one: one.num_unread or 0)} of learners {learner_ids} were left unread"
                 f"{repeats}. To cover all data, set the length in epochs, and keep at least one learner of each "
                 "dataset running to the end.",
                 learner_ids,

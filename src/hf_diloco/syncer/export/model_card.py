@@ -86,7 +86,8 @@ def script_facts(run_spec: RunSpec) -> dict[str, str]:
         rate = training.peak_rates[0] * run_spec.config.lr_scale
         facts["inner optimizer"] = f"{training.optimizer_label or training.optimizer}, peak learning rate {rate:g}"
     if recipe is not None and recipe.is_known:
-        facts["batch size of the recipe"] = f"{recipe.size:,}"
+        counts_batches = run_spec.hello.data is not None and run_spec.hello.data.unit == "batches"
+        facts["batches per step" if counts_batches else "batch size of the recipe"] = f"{recipe.size:,}"
     elif num_examples := run_spec.hello.step.num_examples * run_spec.hello.step.num_by_hand:
         facts["batch size of the first learner"] = f"{num_examples:,}"
     libraries = [f"{trait.name} {trait.value}" for trait in run_spec.hello.traits if trait.kind == "library"]

@@ -55,6 +55,11 @@ class BatchChoice:
         assert self._run_spec.recipe is not None
         return self._run_spec.recipe
 
+    @property
+    def _unit(self) -> str:
+        data = self._run_spec.hello.data
+        return "examples" if data is None else data.unit
+
     def join(self, learner_id: int, step: StepSpec) -> None:
         """Register a connection."""
         self._connected[learner_id] = step
@@ -134,7 +139,7 @@ class BatchChoice:
         if batch.is_settled and saved is not None and saved.batch_size not in (batch.size, batch.counted_size):
             self._warn(
                 first,
-                f"The run continues a checkpoint whose recipe had a batch of {saved.batch_size:,} examples, but "
+                f"The run continues a checkpoint whose recipe had a batch of {saved.batch_size:,} {self._unit}, but "
                 f"{self._describe()} {_remedy(saved.batch_size, saved.batch_size // batch.examples_per_count)}",
             )
         for learner_id in sorted(self._have_stepped):
@@ -147,14 +152,14 @@ class BatchChoice:
         self._recipe.set_batch(batch)
         if batch.counted_size != previous.counted_size:
             for learner_id in sorted(self._have_stepped):
-                text = f"Learner {learner_id} began with a recipe's batch of {previous.size:,} examples, but now"
+                text = f"Learner {learner_id} began with a recipe's batch of {previous.size:,} {self._unit}, but now"
                 self._warn(learner_id, f"{text} {self._describe()}")
 
     def _compare(self, learner_id: int) -> None:
         batch, own = self._batch, self._proposal(learner_id)
         if batch.is_provisional or not (batch.is_known and own.is_known) or own.size == batch.size:
             return
-        text = f"The script of learner {learner_id} has a batch of {own.size:,} examples"
+        text = f"The script of learner {learner_id} has a batch of {own.size:,} {self._unit}"
         if self._recipe_learners > 1:
             text += f" on {self._recipe_learners} learners"
         text += f", but {self._describe()}"
@@ -172,7 +177,7 @@ class BatchChoice:
         if length.unit is not Unit.RECIPE_STEPS:
             return f"{text} That sets the size of the steps, and does not change the run's length of {length}."
         num_examples = round((length.amount - batch.first_step) * batch.size)
-        return f"{text} The run therefore ends its {length} after about {num_examples:,} examples."
+        return f"{text} The run therefore ends its {length} after about {num_examples:,} {self._unit}."
 
 
 def _remedy(size: int, declared_size: int) -> str:

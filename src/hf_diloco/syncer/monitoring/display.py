@@ -104,7 +104,8 @@ class Display:
             self.message(combined_batch_notice(status.batch_tokens))
         if self._explains_batch and status.recipe_batch_size not in (None, self._recipe_batch_size):
             self._recipe_batch_size = status.recipe_batch_size
-            self.message(f"One step of the recipe has {status.recipe_batch_size:,} examples (--recipe-batch-size).")
+            unit = status.coverage[0].unit if status.coverage else "examples"
+            self.message(f"One step of the recipe has {status.recipe_batch_size:,} {unit} (--recipe-batch-size).")
         if self._live:
             self._follow_resize(self._live)
             if status != self._last_status:

@@ -22,7 +22,7 @@ def left_out_lines(status: Status) -> list[str]:
             lines.append(f"The dataset of {readers} was left out: none of its examples were merged.")
         elif status.total_epochs and dataset.num_unread:
             counts = f"{dataset.num_unread:,} of {dataset.num_unread + dataset.num_trained:,}"
-            lines.append(f"Part of the dataset of {readers} was left out: {counts} examples were not merged.")
+            lines.append(f"Part of the dataset of {readers} was left out: {counts} {dataset.unit} were not merged.")
     return lines
 
 

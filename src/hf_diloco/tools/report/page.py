@@ -95,12 +95,12 @@ def _figure(figure: Figure) -> str:
 def _coverage(datasets: Sequence[Coverage]) -> str:
     if not datasets:
         return ""
-    columns = ("examples per epoch", "trained", "repeated", "unread", "skipped", "unreadable files")
-    rows = [_row(("dataset", "learners"), columns, "th")]
+    columns = ("per epoch", "trained", "repeated", "unread", "skipped", "unreadable files")
+    rows = [_row(("dataset", "learners", "unit"), columns, "th")]
     for one in sorted(datasets, key=lambda one: one.learner_ids):
         distinct = (one.num_repeated, one.num_unread) if one.is_known else (None, None)
         counts = (one.num_examples, one.num_trained, *distinct, one.num_skipped, one.num_skipped_files)
-        texts = (one.dataset[:12], ", ".join(map(str, one.learner_ids)))
+        texts = (one.dataset[:12], ", ".join(map(str, one.learner_ids)), one.unit)
         rows.append(_row(texts, ["unknown" if count is None else f"{count:,}" for count in counts]))
     return (
         "<section><h2>Data coverage</h2><p>An example counts as trained once per epoch, "
