@@ -17,6 +17,7 @@ import msgspec
 from hf_diloco.protocol.syncer.faults.loss_spikes import Spike
 from hf_diloco.storage.checkpoint import checkpoints_by_step, delete_checkpoint
 from hf_diloco.storage.files import error_number, link_tree, write_whole
+from hf_diloco.storage.migrations.directory import migrate_spikes
 from hf_diloco.storage.rollback import all_checkpoints
 from hf_diloco.storage.run_directory import RunDirectory
 
@@ -38,12 +39,12 @@ class SpikeRecord(msgspec.Struct, frozen=True):
 
 
 def read_spikes(directory: RunDirectory) -> list[SpikeRecord]:
-    """Return the stored records, oldest first, if they are readable. Releases before 0.11.0 stored a single one."""
+    """Return the stored records, oldest first, if they are readable."""
     try:
-        stored = msgspec.json.decode(directory.spike.read_bytes(), type=list[SpikeRecord] | SpikeRecord)
+        stored = migrate_spikes(msgspec.json.decode(directory.spike.read_bytes()))
+        return msgspec.convert(stored, list[SpikeRecord], str_keys=True)
     except (OSError, msgspec.DecodeError):
         return []
-    return stored if isinstance(stored, list) else [stored]
 
 
 def write_spikes(directory: RunDirectory, records: Sequence[SpikeRecord]) -> None:

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from hf_diloco.errors import ConfigError, DiLoCoError
+from hf_diloco.storage.migrations.directory import check_can_stop
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_format import check_format
 from hf_diloco.storage.status_file import OVER, Status
@@ -18,7 +19,6 @@ from hf_diloco.syncer.monitoring.result import better_model_lines, saved_loss_li
 
 _POLL_SECONDS = 0.5
 _DISK_PATIENCE_SECONDS = 10.0  # The status is slow to show that the operator has just made room.
-_FIRST_FORMAT_WITH_STOP = 5
 
 
 def stop(
@@ -65,11 +65,7 @@ def stop(
 
 
 def _stop_syncer(directory: RunDirectory, timeout_seconds: float) -> None:
-    if check_format(directory.path) < _FIRST_FORMAT_WITH_STOP:
-        raise DiLoCoError(
-            "This run's syncer is from an earlier release. Stop each learner with Ctrl-C or SIGTERM, and then the "
-            "syncer."
-        )
+    check_can_stop(check_format(directory.path))
     if timeout_seconds:
         _require_merges(directory, min(timeout_seconds, _DISK_PATIENCE_SECONDS))
     typer.echo(f"Waiting up to {timeout_seconds:g} s for the learners' last steps, and then for the syncer to save...")

@@ -86,7 +86,7 @@ def has_set_rate(scheduler: Any, rate: float | None) -> bool:
 def check_scheduler(scheduler: Any) -> None:
     """Raise ``UnsupportedError`` for a scheduler that follows a metric instead of the step."""
     scheduler = unwrap(scheduler)[0]
-    # Older releases of Transformers lack GreedyLR.
+    # Older versions of Transformers lack GreedyLR.
     if isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR":
         raise UnsupportedError(
             f"{type(scheduler).__name__} is not supported: it follows each learner's own metrics, so learners would "

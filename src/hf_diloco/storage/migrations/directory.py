@@ -35,6 +35,15 @@ def _read_marker(path: Path) -> int | None:
         raise DiLoCoError(f"{path} cannot be read: {error}. Delete it, and repeat the last command.") from error
 
 
+def check_can_stop(run_format: int) -> None:
+    """Raise ``DiLoCoError`` if a syncer that writes this format would ignore the file of ``hf-diloco stop``."""
+    if run_format < 5:
+        raise DiLoCoError(
+            "This run's syncer is from an earlier release. Stop each learner with Ctrl-C or SIGTERM, and then the "
+            "syncer."
+        )
+
+
 def migrate_spikes(stored: Any) -> Any:
     """Return the content of ``spike.json`` as a list. Before format 10, it held a single record."""
     return stored if isinstance(stored, list) else [stored]
