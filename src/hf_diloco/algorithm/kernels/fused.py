@@ -33,7 +33,7 @@ from hf_diloco.core.fragments import Fragment
 from hf_diloco.core.memory import new_buffer
 from hf_diloco.errors import MessageError
 
-# These sizes determine the summation order. Any change to a kernel's rounding needs a new `FusedArithmetic.name`.
+# These sizes determine the summation order. Any change to a kernel's rounding raises `ARITHMETIC_VERSION`.
 _TASK_VALUES = 1 << 20
 _ROW_TASK_BLOCKS = 1024
 _MIN_TASK_BLOCKS = 8  # blocks of a matrix per task; a tall matrix is then read in runs of 1 KB
