@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from hf_diloco import cgroups
 from hf_diloco.algorithm import kernels
 from hf_diloco.algorithm.kernels import MIN_FUSED_VALUES, arithmetic_for, compiler, num_threads, recorded_arithmetic
 from hf_diloco.algorithm.kernels.pool import Pool
@@ -74,7 +75,9 @@ def test_thread_count_ignores_omp_num_threads(monkeypatch):
 @pytest.mark.parametrize(("limit", "expected"), [("max 100000", 8), ("250000 100000", 3)])
 def test_core_count_respects_container_cpu_limit(monkeypatch, tmp_path, limit, expected):
     (tmp_path / "cpu.max").write_text(limit)
-    monkeypatch.setattr(kernels, "_CPU_QUOTA", tmp_path / "cpu.max")
+    (tmp_path / "cgroup").write_text("0::/job/step\n")
+    monkeypatch.setattr(cgroups, "_OWN_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(cgroups, "_GROUPS_ROOT", tmp_path)
     monkeypatch.setattr(kernels.os, "sched_getaffinity", lambda pid: range(8))
     assert kernels.num_cores.__wrapped__() == expected
 

@@ -16,16 +16,14 @@ tape records which implementation it used.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
-import math
 import os
-from pathlib import Path
 from typing import Literal
 
 from hf_diloco.algorithm.arithmetic import Arithmetic
 from hf_diloco.algorithm.kernels.pool import Pool
+from hf_diloco.cgroups import num_cores as num_cores
 from hf_diloco.errors import ConfigError, UnsupportedError
 
 logger = logging.getLogger(__name__)
@@ -35,7 +33,6 @@ MIN_FUSED_VALUES = 1_000_000  # on smaller fragments, the kernels need hundreds 
 MAX_SYNCER_THREADS = 16  # by default; memory bandwidth limits the gain from more
 MAX_LEARNER_THREADS = 4  # by default; data loaders need the other cores
 _THREAD_VARIABLES = {"syncer": "HF_DILOCO_SYNCER_THREADS", "learner": "HF_DILOCO_LEARNER_THREADS"}
-_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 
 def arithmetic_for(role: Role, num_values: int) -> Arithmetic:
@@ -89,16 +86,6 @@ def num_threads(role: Role) -> int:
     if not given.isdecimal() or int(given) < 1:
         raise ConfigError(f"{variable} must be a positive integer, not {given!r}.")
     return int(given)
-
-
-@functools.cache
-def num_cores() -> int:
-    """Return the number of cores that this process may use, given its affinity and its container's CPU limit."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    with contextlib.suppress(OSError, ValueError):  # no cgroup v2, or no limit
-        quota, period = map(int, _CPU_QUOTA.read_text(encoding="ascii").split())
-        count = min(count, math.ceil(quota / period))
-    return count
 
 
 def _mode() -> str:

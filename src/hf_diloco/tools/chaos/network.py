@@ -19,6 +19,7 @@ import contextlib
 import ctypes
 import fcntl
 import os
+import re
 import signal
 import socket
 import struct
@@ -119,6 +120,13 @@ def isolate() -> None:
         fcntl.ioctl(sock, _SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", _IFF_UP))
 
 
+def _inherited(path: str) -> str:
+    """Reopen a file of the launcher, such as the Accelerate config, which a new user namespace would hide."""
+    descriptor = os.open(path, os.O_RDONLY)
+    os.set_inheritable(descriptor, True)
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
+
+
 def main() -> None:
     """Start the relay in a child process, then execute the command in a new network namespace."""
     fault_file, *arguments = sys.argv[1:]
@@ -134,6 +142,7 @@ def main() -> None:
             relay = Relay(Path(fault_file), host, int(port))
             asyncio.run(relay.serve(socket.socket(fileno=fds[0]), lambda: os.getppid() == parent))
         os._exit(0)
+    arguments = [_inherited(word) if re.fullmatch(r"/proc/\d+/fd/\d+", word) else word for word in arguments]
     try:
         isolate()
     except OSError as error:
