@@ -16,7 +16,6 @@ def require_current_arithmetic(version: int) -> None:
         return
     if release := LAST_RELEASES.get(version):
         raise UnsupportedError(
-            f"This run merged with an arithmetic that hf-diloco no longer has. Replay it with hf-diloco {release}: "
-            f"`pip install hf-diloco=={release}`."
+            f"This run merged with an arithmetic that hf-diloco no longer has. Replay it with hf-diloco {release}."
         )
     raise UnsupportedError(f"This run merged with the unknown arithmetic version {version}. Upgrade hf-diloco.")
