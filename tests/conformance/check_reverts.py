@@ -39,7 +39,11 @@ PROCESSES = "processes/test_nested.py"
 
 REVERTS = {
     "results: a local model never wins": Revert(
-        SHARED + "results.py", "one.priority > result.priority", "False", TRAINING, "stop"
+        SHARED + "results.py",
+        "one.priority > result.priority",
+        "False",
+        "integrations/saving/test_outputs.py",
+        "earlier",
     ),
     "results: a local model never wins on Ray": Revert(
         "launcher/ray/outputs.py", "pair[1].priority, ", "0, ", "launcher/test_ray_outputs.py", "global"

@@ -10,7 +10,6 @@ from two_ways import intended, under_ddp, under_learners
 pytestmark = [
     pytest.mark.conformance,
     pytest.mark.distributed,
-    pytest.mark.filterwarnings("ignore:training ended early at this learner"),
 ]
 
 ERRORS = [0.9, 0.5, 0.7, 0.8, 0.9, 1.0]  # by epoch

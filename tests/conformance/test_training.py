@@ -14,7 +14,6 @@ from hf_diloco.integrations.shared.saving.results import RECORD
 pytestmark = [
     pytest.mark.conformance,
     pytest.mark.distributed,
-    pytest.mark.filterwarnings("ignore:training ended early at this learner"),
 ]
 
 UNTRAINED_LOSS = math.log(96)

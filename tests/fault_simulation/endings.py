@@ -16,7 +16,7 @@ CASES = [
     f"{ending}/{third}"
     for ending in (*_BY_LENGTH, "stop", "early-stopping", "preemption")
     for third in ("slow", "absent", "returned")
-] + ["stop/slow-upload", "steps/hung", "epochs/hung"]
+] + ["stop/slow-upload", "steps/hung", "epochs/hung", "steps/stopped", "epochs/stopped"]
 _NUM_STEPS = 44  # until the ending begins
 _OUTAGE_STEPS = 38  # long enough for a learner to diverge
 _SHORT_OUTAGE_STEPS = 8
@@ -68,6 +68,8 @@ def operate(world: World, case: str) -> None:
         check_run(world, run)
     if ending in (*_BY_LENGTH, "stop"):
         expect(run.status().saved_model_loss, "result: the saved model was not evaluated")
+    if ending == "early-stopping":
+        expect(any(script.final_model for script in run.learners.values()), "result: no learner has the final model")
 
 
 def _disturb_third(run: Run, how: str) -> None:
@@ -80,6 +82,11 @@ def _disturb_third(run: Run, how: str) -> None:
         network.partition(learner.name, _SHORT_OUTAGE_STEPS * run.world.scenario.step_seconds)
     elif how == "absent":
         learner.kill()
+    elif how == "stopped":
+        script = run.learners[learner]
+        script.leaves = script.is_early_stop = True
+        run.world.wait_until(lambda: not learner.is_running, _PATIENCE_STEPS)
+        expect(run.status().state == "training", "result: a learner that stopped early has waited for the others")
     elif how == "hung":
         run.learners[learner].hangs_when_waiting = True
     else:

@@ -238,8 +238,10 @@ class Script:
                 member.shutdown.depart()
             elif self.leaves and self.ends_loop:
                 member.end_loop()
+            elif self.leaves and self.is_early_stop:
+                member.shutdown.finish(is_early_stop=True)
             elif self.leaves:
-                member.shutdown.leave("its user has stopped it", is_early_stop=self.is_early_stop)
+                member.shutdown.leave("its user has stopped it")
             elif batch := self._next_batches(member):
                 self._step(member, model, batch.inputs, batch.epoch)
                 state.global_step += 1

@@ -104,7 +104,6 @@ class SteadyState(TrainerCallback):
 
 @pytest.mark.fast
 @pytest.mark.usefixtures("one_device")
-@pytest.mark.filterwarnings("ignore:training ended early")
 @pytest.mark.parametrize("on_arrival", ["carry", "overwrite"])
 def test_training_steps_do_not_synchronize_device(run, on_arrival):
     run = run(on_arrival=on_arrival, expected_learners=2, start_timeout_seconds=0)  # so that it corrects its clipping

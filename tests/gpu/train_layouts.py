@@ -8,7 +8,6 @@ import contextlib
 import json
 import os
 import sys
-import warnings
 from functools import partial
 from pathlib import Path
 
@@ -214,7 +213,6 @@ def train_as_learner(layout, directory, ending, last_step, plain):
 def main():
     layout = LAYOUTS[sys.argv[1]]
     directory = Path(sys.argv[2])
-    warnings.filterwarnings("ignore", "training ended early", append=False)
     unsplit = train_without_ranks(layout) if layout.num_replicas > 1 else None
     plain = train_plainly(layout, directory / "plain")
     if unsplit is not None:

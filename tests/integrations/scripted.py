@@ -80,9 +80,9 @@ class ScriptedLearner:
     def wait_for_leader(self):
         pass
 
-    def finish(self, *, interrupted, evaluate):
-        self.calls.append("finish")
-        finishes = self.finishes and not interrupted()
+    def finish(self, *, interrupted, evaluate, is_early_stop):
+        self.calls.append("stop early" if is_early_stop else "finish")
+        finishes = self.finishes and not interrupted() and not is_early_stop  # The others train on.
         if finishes:
             self._fill()
         return finishes

@@ -19,7 +19,7 @@ from transformers import PreTrainedTokenizerFast, TrainerCallback
 
 from hf_diloco import DiLoCo, DiLoCoCallback, DiLoCoPlugin
 from hf_diloco.data.sources.fingerprint import table_fingerprint
-from hf_diloco.errors import ConfigError
+from hf_diloco.errors import ConfigError, UnsupportedError
 from hf_diloco.storage.saved_run import latest_run
 
 pytestmark = pytest.mark.fast
@@ -109,7 +109,6 @@ def test_rollback_restores_data_position(run):
         assert coverage(attempt) == [(40, 0, 0)]
 
 
-@pytest.mark.filterwarnings("ignore:training ended early")
 def test_rolled_back_run_waits_for_a_reader_of_each_dataset(run, monkeypatch):
     monkeypatch.setenv("HF_DILOCO_OWN_DATA", "1")
 
@@ -295,6 +294,18 @@ class Loop:
             self.optimizer.zero_grad()
         self.diloco.step(loss)
         return batch["input_ids"].flatten().tolist()
+
+
+def test_loop_must_read_its_dataloader_inside_the_block(run):
+    run = run()
+    run.thread.start()
+    wrong = Loop(run, 0, table(8), num_epochs=3)
+    batch = next(iter(wrong.loader))
+    with pytest.raises(UnsupportedError, match="Iterate over that dataloader"), wrong.diloco:
+        wrong.train_on(batch)
+    Loop(run, 0, table(8), num_epochs=3).train()
+    run.thread.join(DEADLINE_SECONDS)
+    assert coverage(run) == [(24, 0, 0)]
 
 
 @pytest.mark.parametrize(

@@ -120,7 +120,6 @@ class AtTheEnd(TrainerCallback):
         self.values = {name: value.detach().clone() for name, value in model.named_parameters()}
 
 
-@pytest.mark.filterwarnings("ignore:training ended early:hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("model", [make_model, mixtral])
 def test_early_stop_merges_last_step_and_loads_best_checkpoint(run, model):
     run = run(outer_lr=1.0, outer_momentum=0.0, wire_format="fp32")

@@ -223,7 +223,7 @@ def test_training_ends_after_the_last_epoch(tmp_path, scripted):
     assert scripted.instances[0].calls == ["join", "finish", "close"]
 
 
-def test_local_model_is_kept_if_syncer_is_lost(tmp_path, scripted):
+def test_training_ends_without_the_final_model_if_syncer_is_lost(tmp_path, scripted):
     scripted.finishes = False
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), save_strategy="steps", eval_strategy="steps", eval_steps=3, save_steps=3,
@@ -235,13 +235,13 @@ def test_local_model_is_kept_if_syncer_is_lost(tmp_path, scripted):
 
 
 @pytest.mark.parametrize("finishes", [True, False])
-def test_final_evaluation_reports_whether_the_model_is_global(tmp_path, scripted, finishes):
+def test_evaluation_after_training_is_of_a_global_model(tmp_path, scripted, finishes):
     scripted.finishes = finishes
     trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()))
     assert "eval_of_global_model" not in trainer.evaluate()
     trainer.train()
-    assert trainer.evaluate()["eval_of_global_model"] == finishes
-    assert trainer.state.log_history[-1]["eval_of_global_model"] == finishes
+    assert trainer.evaluate()["eval_of_global_model"] == 1
+    assert trainer.state.log_history[-1]["eval_of_global_model"] == 1
 
 
 def test_best_model_replaces_final_model(tmp_path, scripted):
@@ -255,21 +255,16 @@ def test_best_model_replaces_final_model(tmp_path, scripted):
     torch.testing.assert_close(trainer.model.state_dict(), best.state_dict(), atol=0, rtol=0)
 
 
-def test_early_stopping_leaves_run_with_local_model(tmp_path, scripted, caplog):
+def test_early_stopping_is_reported_to_the_run(tmp_path, scripted):
     scripted.starts_at = 1
     trainer = make_trainer(
         tmp_path, DiLoCoCallback(plugin()), EarlyStoppingCallback(early_stopping_patience=1), max_steps=50,
         eval_strategy="steps", eval_steps=2, save_strategy="steps", save_steps=2, load_best_model_at_end=True,
         metric_for_best_model="loss", learning_rate=0.0,
     )  # fmt: skip
-    ended_early = pytest.warns(DiLoCoWarning, match=r"ended early at this learner\. Its model")
-    with caplog.at_level(logging.INFO, "hf_diloco"), ended_early:
-        trainer.train()
-    steps = trainer.state.global_step
-    assert steps < 50
-    assert scripted.instances[0].calls == ["join", "leave: training ended early at this learner", "close"]
-    assert f"[learner 2 · step {steps + 1}] leaves the run" in caplog.text
-    assert not holds_global(trainer.model)
+    trainer.train()
+    assert trainer.state.global_step < 50
+    assert scripted.instances[0].calls == ["join", "stop early", "close"]
 
 
 def test_second_train_call_closes_previous_link(tmp_path, scripted):

@@ -16,7 +16,6 @@ from hf_diloco.core.auxiliary import OPTIMIZER_SUMMARY
 
 pytestmark = [
     pytest.mark.fast,
-    pytest.mark.filterwarnings("ignore:training ended early:hf_diloco.errors.DiLoCoWarning"),  # how the tests end
     # On a busy machine, the second learner may die before its steps are merged.
     pytest.mark.filterwarnings("ignore:The last checkpoint of learner 1 holds:hf_diloco.errors.DiLoCoWarning"),
     pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated:FutureWarning"),  # PEFT's

@@ -13,7 +13,9 @@ from support.children import wait_until
 from trainers import adapter, make_trainer, mixtral
 from transformers import TrainerCallback
 
+from hf_diloco.algorithm.codec import digest
 from hf_diloco.integrations.trainer.stack import trainer_above
+from hf_diloco.learner.model.parameters import ModelParameters
 from hf_diloco.learner.rank import Rank
 from hf_diloco.protocol.messages import SetSchedule
 from hf_diloco.protocol.schedule import Schedule
@@ -153,20 +155,30 @@ def test_run_starts_from_checkpoint_of_first_learner(run, tmp_path):
     assert all(torch.equal(value, start.values[name]) for name, value in before.model.named_parameters())
 
 
-@pytest.mark.filterwarnings("ignore:training ended early at this learner")
 def test_run_continues_after_a_learner_stops_early(run):
     class StopAt(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             if state.global_step == 5:
                 control.should_training_stop = True
 
-    run = run(expected_learners=2)
-    first, second = run.trainer(0, StopAt(), max_steps=30), run.trainer(1, max_steps=30)
+    class WaitsForExit(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            if state.global_step == 3:
+                wait_until(lambda: run.lines("leave"), "the exit of the other learner")
+
+    def held_digests(trainer):
+        parameters = ModelParameters(trainer.model)
+        fragments = run.syncer._run.run_spec.layout.fragments
+        return {digest(parameters.read(fragment).result()) for fragment in fragments}
+
+    run = run(expected_learners=2, finish_wait_seconds=0, max_grace_seconds=0, wire_format="fp32")
+    first, second = run.trainer(0, StopAt(), max_steps=30), run.trainer(1, WaitsForExit(), max_steps=30)
     run.train(first, second)
     assert first.state.global_step == 5
     values, _, _ = run.syncer.model()
     assert all(torch.equal(parameter, values[name]) for name, parameter in second.model.named_parameters())
     assert not all(torch.equal(parameter, values[name]) for name, parameter in first.model.named_parameters())
+    assert held_digests(first) <= {line["digest"] for line in run.lines("round")}, "it leaves with a global model"
     reasons = [line["reason"] for line in run.lines("leave") if line["learner_id"] == 0]
     assert "training ended early at this learner" in reasons
     row = run.syncer.status()["learners"][0]

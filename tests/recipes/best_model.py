@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import torch
 from transformers import Trainer, TrainerCallback
 
-from hf_diloco.storage.saved_run import run_at_step
+from hf_diloco.storage.saved_run import latest_run, run_at_step
 from recipes.training import Attempt, marks_in, read_marks
 
 if TYPE_CHECKING:
@@ -46,6 +46,11 @@ def evaluate_marks(trainer: Trainer, attempt: Attempt) -> None:
     trainer.add_callback(Recorder())
 
 
+def last_marks(job: Job) -> list[set[int]]:
+    """Return the steps in the run's last model, because `RUN_DIR/model` holds the selected one."""
+    return marks_in(latest_run(job.directory).tensors())
+
+
 def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     best_after = job.scenario.recipe.best_after
     losses: dict[Path, list[float]] = {}
@@ -67,7 +72,9 @@ def check_selection(job: Job, savers: list[Attempt]) -> Iterator[str]:
     kept = job.directory.load_status().kept_models.get(best[0].stage)
     if kept is None:
         yield "best model: the syncer has no copy"
-    elif kept.is_exact:
-        stored = _loss(marks_in(run_at_step(job.directory, kept.checkpoint_step, kept.digest).tensors()), best_after)
-        if stored != lowest:
-            yield f"best model: the syncer's copy has a loss of {stored}, but the lowest was {lowest}"
+        return
+    stored = marks_in(run_at_step(job.directory, kept.checkpoint_step, kept.digest).tensors())
+    if read_marks(job.directory.model) != stored:
+        yield "best model: RUN_DIR/model holds another one"
+    if kept.is_exact and _loss(stored, best_after) != lowest:
+        yield f"best model: the syncer's copy has a loss of {_loss(stored, best_after)}, but the lowest was {lowest}"

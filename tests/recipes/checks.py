@@ -10,7 +10,7 @@ from itertools import accumulate
 from statistics import mean, median
 
 from hf_diloco.protocol.schedule import LENGTH_TOLERANCE
-from recipes.best_model import check_selection
+from recipes.best_model import check_selection, last_marks
 from recipes.job import Job, Script, train_alone
 from recipes.scenario import PEAK_RATE, Recipe
 from recipes.training import Step, read_marks
@@ -39,7 +39,7 @@ class Comparison:
         self._recipe = job.recipe_that_counts()
         self._alone = train_alone(self._recipe)
         self._totals = [0, *accumulate(len(step.examples) for step in job.steps)]
-        self._marks = read_marks(job.directory.model)
+        self._marks = last_marks(job) if self._recipe.best_after else read_marks(job.directory.model)
         self._merged = [job.steps[mark] for mark in sorted(set.intersection(*self._marks))]
         self._partly_merged = [job.steps[mark] for mark in sorted(set.union(*self._marks))]
         self._finishers = [

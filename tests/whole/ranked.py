@@ -35,6 +35,7 @@ class RankedLearner:
         steps: The total number of steps in the run.
         at: Callbacks to call during training, keyed by ``(rank, step)``.
         until: Used to end training early. All ranks stop at the same step.
+        is_early_stop: Whether the learner then leaves a run that continues.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class RankedLearner:
         make: Callable[[], nn.Module] = make_model,
         at: dict[tuple[int, int], Callable[[RankedLearner], None]] | None = None,
         until: threading.Event | None = None,
+        is_early_stop: bool = False,
     ) -> None:
         self.learner_id = learner_id
         self._world = world
@@ -57,6 +59,7 @@ class RankedLearner:
         self._pace_seconds = pace_seconds
         self._at = at or {}
         self._until = until
+        self._is_early_stop = is_early_stop
         self.models = [make() for _ in range(num_ranks)]
         self.optimizers = [make_optimizer(model.parameters()) for model in self.models]
         self.stop_requested = [threading.Event() for _ in range(num_ranks)]
@@ -128,7 +131,7 @@ class RankedLearner:
                 return
             if not continues or self._ends_early(gradients):
                 break
-        self.ended[rank] = "finished" if learner.finish() else "gave up"
+        self.ended[rank] = "finished" if learner.finish(is_early_stop=self._is_early_stop) else "gave up"
 
     def _ends_early(self, group: Any) -> bool:
         if self._until is None:

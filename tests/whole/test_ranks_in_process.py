@@ -49,6 +49,22 @@ def test_multi_rank_and_single_rank_learners_train_together(tmp_path: Path, wire
         assert row["tokens_merged"] == row["tokens_trained"]
 
 
+def test_ranks_that_stop_early_leave_with_one_model_while_the_run_continues(tmp_path: Path) -> None:
+    world = World(tmp_path, expected_learners=2, num_fragments=3, sync_every=6, finish_wait_seconds=0)
+    stops, has_left = threading.Event(), threading.Event()
+    at = {(0, 5): lambda _: stops.set()}
+    early = RankedLearner(world, 0, steps=ENDLESS, at=at, until=stops, is_early_stop=True).start()
+    last = RankedLearner(world, 1, steps=ENDLESS, until=has_left, is_early_stop=True).start()
+    wait_until(lambda: all(early.ended), "the exit of the first learner")
+    has_left.set()
+    world.join()
+    early.check_ranks_agree()
+    assert (early.ended[0], last.ended[0]) == ("gave up", "finished")
+    assert [one.learners[0].uploads for one in (early, last)] == [False, True]
+    row = world.accounts()[0]
+    assert row["tokens_merged"] == row["tokens_trained"] > 0
+
+
 def test_multi_rank_learner_loses_nothing_when_the_syncer_or_its_link_fails(tmp_path: Path, monkeypatch) -> None:
     # The model converges within a few steps of SGD, so a learner that a busy CPU delays has much larger updates.
     monkeypatch.setattr("hf_diloco.protocol.syncer.faults.detection._OUTLIER_RATIO", float("inf"))

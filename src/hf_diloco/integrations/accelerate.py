@@ -200,6 +200,8 @@ class DiLoCo:
     def _step(self, session: LoopSession, loss: float | torch.Tensor | None) -> bool:
         if session.num_pending and not session.member.has_ended:
             self._check_scheduler()
+        if session.data is not None and not session.member.has_ended:
+            session.data.check_reads()
         continues = session.step(loss)
         session.after_micro_batch()
         return continues

@@ -72,16 +72,19 @@ class Follower(Rank):
     def report_evaluation(self, loss: float | None, score: float | None) -> None:
         """Do nothing, because rank 0 reports evaluations."""
 
-    def finish(self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None) -> bool:
-        """Wait for the run to end, then receive the final global parameters from rank 0."""
+    def finish(
+        self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None, is_early_stop: bool = False
+    ) -> bool:
+        """Wait for the run to end, receive the global parameters from rank 0, and return whether they are final."""
         self._interrupted = interrupted
         self._read_last_auxiliary()
         if self._follow() is Control.ABORT:
             return False
         self.restore()
         self._parameters.load_buffers(self._ranks.share(None))
+        is_final = self._ranks.any(False)
         self._wait_for_goodbye(evaluate)
-        return True
+        return is_final
 
     def drain(self, reason: str, seconds: float, send_seconds: float = 0.0) -> bool:
         """Execute the operations planned by rank 0 while it waits for merges. Return whether they are complete."""

@@ -479,14 +479,23 @@ class Leader(Rank):
         for text in self._exchange.notices():
             warnings.warn(text, DiLoCoWarning, stacklevel=3)
 
-    def finish(self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None) -> bool:
+    def finish(
+        self, *, interrupted: Callable[[], bool] = never, evaluate: Evaluator | None = None, is_early_stop: bool = False
+    ) -> bool:
         """Wait for the run to end while exchanging the remaining updates, then load the final global parameters.
 
         This waits up to ``finish_wait_seconds`` for the other learners. It also waits for a syncer restart.
 
+        Args:
+            interrupted: A callback that returns True if this process must stop.
+            evaluate: Evaluates the final model, if the syncer asks for that.
+            is_early_stop: Whether the script has ended the training. The learner then does not wait for the end of a
+                run that continues without it.
+
         Returns:
-            True on success. False if the learner was interrupted, or if the syncer was unreachable for
-            ``lost_timeout_seconds``, which also emits a warning. In both cases the model keeps its local parameters.
+            Whether the model holds the final parameters. If the learner was interrupted, it keeps its local ones. If
+            the run continues, or the syncer was unreachable for ``lost_timeout_seconds``, it holds the latest global
+            ones, which include all of its steps.
 
         Raises:
             UndeliveredWorkError: The syncer was unreachable for that long, and some steps are not merged.
@@ -495,15 +504,16 @@ class Leader(Rank):
         logger.info("[learner %d · step %d] done; waiting for the final parameters", self.learner_id, self.global_step)
         self._read_last_auxiliary()
         self._flush()
-        self._departure.finish(self._auxiliary_sender.changed)
+        self._departure.finish(self._auxiliary_sender.changed, is_early_stop=is_early_stop)
         if self._until(self._waits_for_release) is Control.ABORT:
             return False
         self.restore()
         self._parameters.load_buffers(self._ranks.share(self._exchange.final_buffers))
         check_healed(self._exchange, self._parameters)
         logger.info("[learner %d · step %d] the model holds the global parameters", self.learner_id, self.global_step)
+        is_final = self._ranks.any(self._state.stage is Stage.RELEASED and not self._state.is_released_early)
         self._say_goodbye(evaluate)
-        return True
+        return is_final
 
     def _waits_for_release(self) -> Control:
         state = self._state
@@ -515,7 +525,7 @@ class Leader(Rank):
         self._exchange.poll_departure(is_signalled=False)
         self._final_wait.waiting_for("the final merges" if state.link.is_up else "a new connection to the syncer")
         away_seconds = self._state.seconds_without_syncer(time.monotonic())
-        if away_seconds > self._plugin.lost_timeout_seconds:
+        if away_seconds > self._plugin.lost_timeout_seconds and self._ranks.is_idle:
             if num_steps := state.unmerged_steps():
                 raise UndeliveredWorkError(
                     f"The last {num_steps:,} steps of learner {self.learner_id} are not merged, because the syncer at "
@@ -523,13 +533,13 @@ class Leader(Rank):
                     "syncer again, and restart this learner from its last checkpoint (resume_from_checkpoint)."
                 )
             warnings.warn(
-                f"The syncer at {self._plugin.syncer} was unreachable for {away_seconds:.0f} s, so the model keeps "
-                "this learner's local parameters. Run `hf-diloco export` on the syncer's machine to get the global "
-                "model.",
+                f"The syncer at {self._plugin.syncer} was unreachable for {away_seconds:.0f} s, so the model holds the "
+                "last global parameters that this learner received. They include all of its own steps. Run "
+                "`hf-diloco export` on the syncer's machine to get any later ones.",
                 DiLoCoWarning,
                 stacklevel=4,
             )
-            return Control.ABORT
+            return Control.DONE
         return Control.CONTINUE
 
     def drain(self, reason: str, seconds: float, send_seconds: float = 0.0) -> bool:

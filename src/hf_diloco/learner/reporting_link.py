@@ -129,7 +129,7 @@ class ReportingLink:
                     self._link.send(self._report)
             case Received(message=ms.BestModel() as best_model):
                 self.best_model = best_model
-            case Received(message=ms.Released()):
+            case Received(message=ms.Released(is_final=True)):
                 self._has_final_model = True
             case LinkDown():
                 self._has_final_model = False

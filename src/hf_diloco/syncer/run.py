@@ -616,9 +616,10 @@ class RunCoordinator:
     def _send(self, action: ms.Send) -> None:
         message = action.message
         payload = None
-        if isinstance(message, ms.Released | ms.Suspend):
+        has_final_model = isinstance(message, ms.Released) and message.is_final
+        if has_final_model or isinstance(message, ms.Suspend):
             self.evaluations.final.ask_one_of(action.learner_ids)
-        if isinstance(message, ms.Released):
+        if has_final_model:
             payload = self.initial_model.auxiliary.final_buffers
         if isinstance(message, ms.Start):
             self._tape.record(events.Begin(learner_ids=list(action.learner_ids), outer_step=message.outer_step))

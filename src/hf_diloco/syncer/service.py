@@ -31,13 +31,13 @@ from hf_diloco.storage.global_model.copies import HeldCopies
 from hf_diloco.storage.mirror.background import Mirror
 from hf_diloco.storage.run_directory import RunDirectory
 from hf_diloco.storage.run_spec import RunSpec, layout_of
-from hf_diloco.storage.saved_run import SavedRun, amend_latest
+from hf_diloco.storage.saved_run import SavedRun, amend_latest, run_at_step
 from hf_diloco.storage.status_file import as_status, write_status
 from hf_diloco.storage.stop_request import StopRequest
 from hf_diloco.storage.tape import Tape
 from hf_diloco.syncer.data.distribution import Distribution
-from hf_diloco.syncer.export.model_card import add_evaluation, script_facts
-from hf_diloco.syncer.export.model_directory import export_model, prepare_export, run_facts
+from hf_diloco.syncer.export.model_card import add_evaluation, add_selection, script_facts
+from hf_diloco.syncer.export.model_directory import export_checkpoint, export_model, prepare_export, run_facts
 from hf_diloco.syncer.guarded_links import GuardedLinks
 from hf_diloco.syncer.history.extension import is_longer, longer_spec, spec_for_new_data
 from hf_diloco.syncer.history.pending_writes import AbandonedWriteError, Write
@@ -51,6 +51,7 @@ from hf_diloco.syncer.shards.remote import RemoteShards
 from hf_diloco.syncer.status.bottleneck import ProcessLoad
 from hf_diloco.syncer.status.builder import SyncerProcess, build_status, stored_status
 from hf_diloco.syncer.status.run_clock import RunClock
+from hf_diloco.syncer.status.scores import selected_checkpoint
 from hf_diloco.syncer.suspension import Suspension
 
 logger = logging.getLogger(__name__)
@@ -248,8 +249,21 @@ class Syncer:
         reports, catalog = self._run.score_reports, self._run.catalog
         self._serve(lambda: self._is_over() and not reports.awaited(time.monotonic()))
         add_evaluation(self._directory.model, catalog, catalog.scores.loss_of(self._run.state.digests))
+        self._export_selected()
         if not self.mirror.is_uploading:  # An upload may be reading them.
             self._run.checkpointer.delete_released()
+
+    def _export_selected(self) -> None:
+        """Replace the last model with an earlier one that the script has selected. Call this after its last score."""
+        status = as_status(self.status())
+        if (kept := selected_checkpoint(status)) is None:
+            return
+        self._serve(lambda: not self.mirror.is_uploading)  # An upload reads the files that are replaced here.
+        saved = run_at_step(self._directory, kept.checkpoint_step, kept.digest)
+        write = partial(export_checkpoint, saved, self._directory.model)
+        self._run.writes.retry(Write.EXPORT, write, self._wait_for_disk)
+        add_selection(self._directory.model, status, kept.checkpoint_step, kept.digest)
+        self.mirror.request_model_upload()
 
     def _save_amendments(self) -> None:
         """Save the checkpoint and the model again if the scripts' last callbacks have changed the model's state."""

@@ -161,8 +161,7 @@ def test_copy_is_undone_if_its_evaluation_stops_training(run, caplog, event, str
     run, trainer = late_learner(run, eval_strategy=strategy, eval_steps=7)
     swaps = SwapsInInitialWeights(trainer, event)
     swaps.on_evaluate = lambda args, state, control, **kwargs: setattr(control, "should_training_stop", True)
-    with pytest.warns(DiLoCoWarning, match="ended early"):
-        run.train(trainer)
+    run.train(trainer)
     torch.testing.assert_close(exported(run), swaps.other, rtol=0, atol=0.02)
     assert WARNING in caplog.text
 

@@ -131,7 +131,6 @@ def test_extension_trains_the_data_of_a_lost_site(run, no_spare_data, monkeypatc
     torch.testing.assert_close(saved, second.syncer.model()[0], atol=0, rtol=0)
 
 
-@pytest.mark.filterwarnings("ignore:training ended early")
 @pytest.mark.parametrize(
     ("settings", "length"),
     [({}, {"num_train_epochs": 1}), ({}, {"max_steps": 10}), ({"recipe_learners": 1}, {"max_steps": 10})],

@@ -157,11 +157,12 @@ def test_best_model_survives_the_loss_of_every_disk(run, tmp_path, monkeypatch, 
     assert [one.value for one in best_of(second)] == [0.9]
     assert "rm -r" not in summary(second)
     assert "cannot load the best model of the run" in caplog.text
-    for text in (lambda: caplog.text, lambda: summary(second)):
-        assert "The syncer has kept the evaluated weights" in text()
-        (exported,) = exported_by(text())
-        assert_equal(weights_in(exported), weights)
-    assert re.search("best evaluation: .*accuracy 0.9000", (exported / "README.md").read_text())
+    assert "The syncer has kept the evaluated weights" in caplog.text
+    assert "holds the evaluated weights" in summary(second)
+    (exported,) = exported_by(caplog.text)
+    for directory in (exported, second.directory.model):
+        assert_equal(weights_in(directory), weights)
+        assert re.search("best evaluation: .*accuracy 0.9000", (directory / "README.md").read_text())
 
 
 @pytest.mark.parametrize("appears_late", [False, True])
@@ -205,7 +206,7 @@ def test_extension_keeps_the_exact_final_model_unless_a_callback_has_edited_it(r
     second.train(selecting(second, [], max_steps=4))
     (best,) = best_of(second)
     assert (best.value, best.weights.incarnation) == (0.9, 1)
-    assert ("within about 1 step" if is_edited else "kept the evaluated weights") in summary(second)
+    assert ("within about 1 step" if is_edited else "holds the evaluated weights") in summary(second)
 
 
 @pytest.mark.parametrize("deleted", ["_gone-back", "_best"])
@@ -216,7 +217,7 @@ def test_script_ends_with_a_model_after_a_cleanup(run, deleted, caplog):
     trainer = selecting(second, [], AtStep(2, lambda: shutil.rmtree(best.parent / deleted, ignore_errors=True)))
     second.train(trainer)
     is_lost = deleted == "_best"
-    assert_equal(trainer.model.state_dict(), weights_in(second.directory.model) if is_lost else weights)
+    assert_equal(trainer.model.state_dict(), second.syncer.model()[0] if is_lost else weights)
     assert len(exported_by(caplog.text)) == is_lost
 
 
@@ -230,21 +231,36 @@ def test_other_metric_begins_a_new_selection_and_keeps_the_earlier_model(run, ca
     assert str(kept) in caplog.text
 
 
-@pytest.mark.filterwarnings("ignore:training ended early")
-def test_summary_leads_to_the_best_model_after_early_stopping(run):
+def test_run_directory_holds_the_selected_model_and_export_gives_the_last(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(Leader, "has_peers", True)  # Trainer then evaluates the global model.
+    trained = run()
+    trained.train(trained.trainer(0, max_steps=3))
+    # The best evaluation follows the first step of an extension, so no merge can overtake its checkpoint.
+    run = run(may_extend=True, mirror=str(tmp_path / "mirror"))
+    trainer = selecting(run, [0.9], eval_steps=1, save_steps=1)
+    run.train(trainer)
+    for directory in (run.directory.model, tmp_path / "mirror" / "model"):
+        assert_equal(weights_in(directory), dict(trainer.model.state_dict()))
+    assert re.search("best evaluation: .*accuracy 0.9000", (run.directory.model / "README.md").read_text())
+    (last,) = exported_by(f"hf-diloco export {run.directory.path} {tmp_path / 'last'}")
+    assert_equal(weights_in(last), run.syncer.model()[0])
+    assert not torch.equal(weights_in(last)["lm_head.weight"], trainer.model.lm_head.weight)
+
+
+@pytest.mark.parametrize("loads_best", [True, False])
+def test_summary_leads_to_the_best_model_after_early_stopping(run, loads_best):
     run = run()
-    trainer = selecting(run, [0.5, 0.9], EarlyStoppingCallback(2))
+    trainer = selecting(run, [0.5, 0.9], EarlyStoppingCallback(2), load_best_model_at_end=loads_best)
     run.train(trainer)
     text = summary(run)
-    assert len(exported_by(text)) == 1
     assert "accuracy 0.9000 (the global model at step 4)" in text
-    assert "holds the last model" in text
+    assert ("`hf-diloco export` gives the last model" in text) == loads_best
+    assert ("holds the last model" in text) == len(exported_by(text)) == (not loads_best)
     assert "Last evaluation by the script, before the last merges" in text
     assert "local parameters" not in text
     assert "--extend" not in text
 
 
-@pytest.mark.filterwarnings("ignore:training ended early")
 def test_time_limit_after_a_worse_evaluation_is_extended_with_the_same_best_model(run):
     first = run()
     trainer = selecting(first, [0.9], AtStep(4, lambda: setattr(trainer.control, "should_training_stop", True)))
@@ -256,6 +272,14 @@ def test_time_limit_after_a_worse_evaluation_is_extended_with_the_same_best_mode
     assert "--extend" not in summary(second)
     assert [one.value for one in best_of(second)] == [0.9]
     assert_equal(extension.model.state_dict(), dict(trainer.model.state_dict()))
+
+
+def test_extension_that_selects_no_model_ends_with_its_last_one(run):
+    first = run()
+    first.train(selecting(first, [0.9], max_steps=4))
+    second = run(may_extend=True)
+    second.train(trainer := second.trainer(0, max_steps=8))
+    assert_equal(weights_in(second.directory.model), dict(trainer.model.state_dict()))
 
 
 @pytest.mark.parametrize("logging_steps", [4, 100])
@@ -380,7 +404,7 @@ def test_stage_with_another_evaluation_set_selects_a_new_model(run):
         ("Best model", "0.6"),
         ("Best model of another stage or evaluation set", "0.9"),
     ]
-    assert len(exported_by(text)) == 2
+    assert len(exported_by(text)) == 1, "RUN_DIR/model holds that of the latest stage"
 
 
 def test_status_names_the_saved_checkpoint_if_the_best_evaluation_has_none(run):

@@ -18,7 +18,6 @@ from hf_diloco.integrations.shared.saving.results import RECORD, Result, adopt_w
 from hf_diloco.integrations.shared.saving.saves import SaveGuard
 from hf_diloco.integrations.shared.shutdown import Shutdown
 from hf_diloco.integrations.trainer.saving.directories import REPLAY_OUTPUTS
-from hf_diloco.processes import lifecycle
 
 pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing`:FutureWarning")]
 
@@ -54,7 +53,6 @@ class StopsEarly(TrainerCallback):
         control.should_training_stop = True
 
 
-@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize(
     ("arguments", "method", "repository"),
     [
@@ -129,11 +127,10 @@ def test_replay_does_not_access_original_outputs(tmp_path, scripted, monkeypatch
     assert {path: path.stat().st_mtime_ns for path in out.rglob("*")} == before
 
 
-@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
 @pytest.mark.parametrize("place", ["out", "out/final", "elsewhere"])
 @pytest.mark.parametrize("method", ["save_model", "save_pretrained"])
 @pytest.mark.conformance
-def test_local_model_never_overwrites_global_model(tmp_path, scripted, method, place):
+def test_earlier_model_never_overwrites_the_final_one(tmp_path, scripted, method, place):
     early = make_trainer(tmp_path, DiLoCoCallback(plugin(0)), StopsEarly())
     last = make_trainer(tmp_path, DiLoCoCallback(plugin(1)))
     early.train()
@@ -146,26 +143,12 @@ def test_local_model_never_overwrites_global_model(tmp_path, scripted, method, p
     assert priority(tmp_path / place / "model.safetensors") > priority(tmp_path / place / "learner-0" / "config.json")
 
 
-@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
 def test_second_training_run_overwrites_saved_model(tmp_path, scripted):
     for callbacks in ([], [StopsEarly()]):
         trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *callbacks)
         trainer.train()
         trainer.save_model()
         assert_same(weights(tmp_path / "out"), trainer.model.state_dict())
-
-
-@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
-@pytest.mark.parametrize("stops_early", [False, True])
-def test_launcher_learns_of_final_saves_of_local_parameters(tmp_path, scripted, monkeypatch, stops_early):
-    reports = []
-    monkeypatch.setattr(lifecycle, "report", lambda *event: reports.append(event))
-    trainer = make_trainer(tmp_path, DiLoCoCallback(plugin()), *[StopsEarly()] * stops_early, save_strategy="steps")
-    trainer.train()
-    trainer.save_model()
-    trainer.model.save_pretrained(tmp_path / "elsewhere")
-    paths = [Path(event[1]).name for event in reports if event[0] is lifecycle.EventKind.SAVED_LOCAL]
-    assert paths == ["out", "elsewhere"] * stops_early
 
 
 @pytest.mark.conformance
@@ -263,17 +246,32 @@ def test_best_checkpoint_is_ranked_by_its_own_score(tmp_path, scripted):
     assert priority(tmp_path / "out" / "model.safetensors") == (3, -0.5)
 
 
-@pytest.mark.filterwarnings("ignore::hf_diloco.errors.DiLoCoWarning")
-def test_best_model_is_uploaded_if_all_learners_stop_early(tmp_path, scripted, hub):
-    errors = [0.7, 0.5, 0.9]
-    trainers = [keeps_best(tmp_path, i, [error], StopsEarly(), push_to_hub=True) for i, error in enumerate(errors)]
-    for trainer in trainers:
+def test_learners_that_all_stop_early_save_the_global_model_and_one_uploads_it(run, hub):
+    class StopsLater(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            control.should_training_stop |= state.global_step >= 5
+
+    run = run(expected_learners=2)
+    stops = enumerate([StopsEarly(), StopsLater()])
+    trainers = [run.trainer(who, stop, max_steps=50, output_dir=str(run.path / f"host-{who}")) for who, stop in stops]
+    run.train(*trainers)
+    for who, trainer in enumerate(trainers):
+        trainer.push_to_hub()
+        assert_same(weights(run.path / f"host-{who}"), weights(run.directory.model))
+    ((_, uploaded),) = hub.uploads
+    assert_same(uploaded, weights(run.directory.model))
+
+
+def test_better_model_of_a_learner_that_has_left_is_uploaded_by_the_last_one(tmp_path, scripted, hub):
+    scripted.run_key = "a/2"
+    early = keeps_best(tmp_path, 0, [0.5], StopsEarly(), push_to_hub=True)
+    last = keeps_best(tmp_path, 1, [0.7], max_steps=1, push_to_hub=True)
+    for trainer in (early, last):
         trainer.train()
-    for trainer in trainers:
         trainer.save_model()
-    assert len(hub.uploads) == 2
-    for found in (hub.uploads[-1][1], weights(tmp_path / "out")):
-        assert_same(found, trainers[1].model.state_dict())
+    ((_, uploaded),) = hub.uploads
+    for found in (uploaded, weights(tmp_path / "out")):
+        assert_same(found, early.model.state_dict())
 
 
 def finished_learners(paths, scripted, errors, **arguments):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 import math
 from collections import deque
 from collections.abc import Generator
@@ -11,11 +10,10 @@ from itertools import count
 from typing import Any
 
 from hf_diloco.data.readers.batch import Batch
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.loop.loaders import set_pass_length
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.learner.data.feed import SpanFeed
-
-logger = logging.getLogger(__name__)
 
 
 class LoopData:
@@ -91,15 +89,17 @@ class LoopData:
         self._is_probing = self._is_reading_ahead = False
 
     def after_batch(self, *, has_stepped: bool) -> None:
-        """Record that a batch has been trained on, and warn if the loop is not using the expected dataloader."""
+        """Record that a batch has been trained on."""
         self.mark_trained()
         self._has_stepped |= has_stepped
         self.may_skip = False
+
+    def check_reads(self) -> None:
+        """Raise ``UnsupportedError`` if the first batch of the loop has not come from the expected dataloader."""
         if not self._has_checked_reads and not self._feed.has_read:
-            logger.warning(
-                "%s The loop is not reading the dataloader given to DiLoCo, so its batches are not distributed or "
-                "counted. Iterate over that dataloader inside the `with` block.",
-                self._member,
+            raise UnsupportedError(
+                "The loop is not reading the dataloader given to DiLoCo, so the learners would not divide its data. "
+                "Iterate over that dataloader inside the `with` block."
             )
         self._has_checked_reads = True
 

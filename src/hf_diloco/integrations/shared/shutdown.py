@@ -92,12 +92,14 @@ class Shutdown:
         self._stop_vote.after_prediction()
         return self._stop_vote.has_passed if self._is_evaluating else self.stop_requested
 
-    def finish(self) -> None:
-        """Wait for the final global parameters, unless preempted."""
+    def finish(self, *, is_early_stop: bool = False) -> None:
+        """Wait for the final global parameters, unless preempted. After an early stop, earlier ones may do."""
         self._files.send_changes()
         self._data.overlap.finish()
         evaluate = partial(self._evaluate_saved_model, nullcontext)
-        self.holds_global = self._learner.finish(interrupted=self.interrupted, evaluate=evaluate)
+        self.holds_global = self._learner.finish(
+            interrupted=self.interrupted, evaluate=evaluate, is_early_stop=is_early_stop
+        )
         self.has_ended = self.holds_global or not self.stop_requested
         if self.holds_global:
             has_ended(self._plugin.syncer)

@@ -6,7 +6,6 @@ No other module writes Trainer's counters or its ``control``. The helpers in ``T
 from __future__ import annotations
 
 import copy
-import warnings
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -20,7 +19,7 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.trainer_utils import IntervalStrategy, SaveStrategy
 
 from hf_diloco.config import DiLoCoPlugin
-from hf_diloco.errors import DiLoCoWarning, UnsupportedError
+from hf_diloco.errors import UnsupportedError
 from hf_diloco.integrations.shared.membership import Membership
 from hf_diloco.integrations.shared.overrides import Hooks, Override, temporarily
 from hf_diloco.integrations.shared.position import checkpoint_position, forget_rolled_back, run_position
@@ -58,7 +57,7 @@ class Decision(Enum):
 
     CONTINUE = auto()
     FINISH = auto()  # The run or Trainer has no step left. Wait for the final global model.
-    LEAVE = auto()  # A callback has stopped training. Send the unmerged steps, and keep the local model.
+    STOP_EARLY = auto()  # A callback has stopped training. Send the unmerged steps, and wait for the global model.
     DRAIN = auto()  # The learner is preempted or the run is stopped. Send the unmerged steps, save and exit.
 
 
@@ -303,7 +302,7 @@ class TrainerAdapter:
             self._decision = Decision.DRAIN
         elif not member.has_ended:
             self._session.warnings.before_end()
-            self._decision = Decision.LEAVE if control.should_training_stop else Decision.FINISH
+            self._decision = Decision.STOP_EARLY if control.should_training_stop else Decision.FINISH
         self._carry_out(TrainerControl())  # Trainer acts on no further request.
         self._session.last_step.amend()
 
@@ -315,21 +314,13 @@ class TrainerAdapter:
             return
         self._session.stale_copies.undo()
         self._session.loss.report_last(member)
-        if decision is Decision.FINISH:
-            finish = member.end_loop if self._session.has_work else member.shutdown.finish
-            with saving_on_failure(member, self._save):
-                finish()
-        elif decision is Decision.LEAVE:
-            member.shutdown.leave("training ended early at this learner", is_early_stop=True)
-            best = self.trainer.state.best_model_checkpoint if self.trainer.args.load_best_model_at_end else None
-            keeps = f"is its best checkpoint ({best})" if best else "keeps its local parameters"
-            warnings.warn(
-                f"training ended early at this learner. Its model {keeps}. The global model "
-                "is written to `model` in the run directory when the run ends; use `hf-diloco export` to get it "
-                "earlier.",
-                DiLoCoWarning,
-                stacklevel=5,
-            )
+        with saving_on_failure(member, self._save):
+            if decision is Decision.STOP_EARLY:
+                member.shutdown.finish(is_early_stop=True)
+            elif decision is Decision.FINISH and self._session.has_work:
+                member.end_loop()
+            elif decision is Decision.FINISH:
+                member.shutdown.finish()
         if member.stop_requested:  # A preemption also interrupts the wait for the final model.
             member.shutdown.drain()
         control.should_training_stop = True
@@ -351,7 +342,7 @@ class TrainerAdapter:
         self._evaluations.end(member)
         score = self._evaluations.best_score if has_loaded_best else None
         self._outputs.end(member, best_score=score, num_steps=self._session.num_steps)
-        self._ended_with_global = score is not None if has_loaded_best else member.holds_global
+        self._ended_with_global = score is not None or not has_loaded_best
         if self._session.last_step.awaits_train_end:
             member.heartbeat.stop()  # The script's callbacks may take long.
         else:

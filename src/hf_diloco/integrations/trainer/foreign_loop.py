@@ -82,7 +82,8 @@ class ForeignLoop:
         """Send the unmerged steps and leave the run."""
         if self._session is not None and not self._session.member.has_ended:
             if control.should_training_stop:
-                self._session.member.shutdown.leave("training ended early at this learner", is_early_stop=True)
+                self._session.member.shutdown.finish(is_early_stop=True)
+                self._session.exit_if_preempted()
             else:  # the data ran out
                 self._session.finish()
         self._close()

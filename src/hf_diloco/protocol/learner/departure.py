@@ -49,9 +49,12 @@ class Departure:
         self._moved_at = 0.0  # when an update was last on its way
         self._exits_at = -math.inf
 
-    def finish(self, changed: Collection[str] = ()) -> None:
+    def finish(self, changed: Collection[str] = (), *, is_early_stop: bool = False) -> None:
         """Begin to wait for the end of the run. ``changed`` names the buffers and frozen tensors that have changed."""
         self._state.transition(LeavingEvent.FINISH)
+        self._state.is_early_stop = is_early_stop
+        if is_early_stop:
+            self.goodbye = ms.Goodbye(reason="training ended early at this learner")
         self.upload = LastUpload(self._state, "finished", changed)
 
     def drain(self, reason: str, now: float, seconds: float, send_seconds: float, patience_seconds: float) -> None:

@@ -85,6 +85,8 @@ class LearnerState:
         self.leaving = Leaving.NOT_BEGUN
         self.fatal: Exception | None = None  # the error that has ended the exchange with the syncer
         self.uploads = False
+        self.is_early_stop = False  # The script has ended the training before the run did.
+        self.is_released_early = False  # The syncer has let it go without the final model.
         self.has_trained = False
         self.has_new_optimizer = False
         self.found_summary_inflated = False
@@ -142,8 +144,9 @@ class LearnerState:
 
     @property
     def has_final_values(self) -> bool:
-        """Whether the run has finished and all final global updates have been applied or scheduled."""
-        return self.stage is Stage.RELEASED and all(fragment.arrival is None for fragment in self.fragments)
+        """Whether the learner is released, and all global updates that it needs have been applied or scheduled."""
+        has_all = self.is_released_early or all(fragment.arrival is None for fragment in self.fragments)
+        return self.stage is Stage.RELEASED and has_all
 
     @property
     def has_work(self) -> bool:
@@ -192,6 +195,7 @@ class LearnerState:
         copies_per_step = self._copy_budget.copies_per_step(report.step_seconds) if self._copy_budget else 0.0
         return replace(
             report,
+            is_early_stop=self.is_early_stop,
             tokens_accounted=tokens,
             examples_accounted=examples,
             copies_per_step=copies_per_step,
@@ -358,6 +362,7 @@ class LearnerState:
             case ms.Released():
                 self.transition(StageEvent.RELEASE)
                 self.uploads = message.uploads
+                self.is_released_early = not message.is_final
         return None
 
     def transition(self, event: StageEvent | LeavingEvent) -> None:

@@ -38,7 +38,7 @@ class Goodbye:
     reason: str
     for_good: bool = True  # Otherwise the learner is expected to restart, and the run waits for it.
     preempted: bool = False  # It is shutting down after a signal.
-    is_early_stop: bool = False  # Its script has ended the training, as with early stopping.
+    is_early_stop: bool = False  # Its script has ended the training, and does not wait for the global model.
     is_eviction: bool = False  # The syncer has written this message on the learner's behalf.
     will_evaluate: bool = False  # The connection stays open for its script's evaluation of the final model.
     will_amend: bool = False  # The connection stays open for what its last callbacks write into that model's state.
@@ -77,3 +77,4 @@ class Released:
     """
 
     uploads: bool = False  # This learner pushes the model to the Hub.
+    is_final: bool = True  # Otherwise its script has stopped early, its steps are merged, and the others train on.

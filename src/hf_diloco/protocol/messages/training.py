@@ -21,6 +21,7 @@ class Progress(Stamped):
     step_seconds: float  # This is a moving average of the inner step time.
     loss: float | None = None  # This is the latest training loss.
     finished: bool = False  # Training has ended and the learner waits for the final parameters.
+    is_early_stop: bool = False  # It has finished because its script considers the training done.
     tokens_overwritten: int = 0  # This many tokens of local progress were discarded, averaged over fragments.
     discard_reason: DiscardReason = DiscardReason.UNKNOWN  # The latest of them were discarded for this reason.
     paused_seconds: float = 0.0  # The training thread has spent this long on synchronization in total.

@@ -448,6 +448,8 @@ class Rounds:
             if member.activity is Activity.ACTIVE and self.deliveries.precedes_final_rounds(member):
                 member.begin_delivery(now)  # so that it delivers while the others still train
             member.transition(Event.FINISHES)
+            if message.is_early_stop:
+                self._ending.record_early_stop(member, now)
             if not message.is_ahead:
                 member.final_steps = message.steps
 
@@ -601,6 +603,9 @@ class Rounds:
             self._actions += self._ending.stop_stragglers(now)
         if self.phase is RunPhase.TRAINING:
             self.waits = self._waits.at(now, None if self.started else self._start_gate.opens_by)
+            goes_on = any(wait.reason in (WaitReason.TRAINING, WaitReason.RESTART) for wait in self.waits)
+            if self.has_stopped_early and goes_on:
+                self._actions += self._ending.release_early(now)
         # If the syncer has stalled, as on a full disk, a learner only seems silent, and its reports are still queued.
         # A wait therefore expires only in a tick, which comes after them.
         if self._may_drain and not self._waits.at(self._ticked_at):

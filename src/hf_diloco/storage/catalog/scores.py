@@ -72,6 +72,7 @@ class CurrentStage(Struct, frozen=True, kw_only=True):
     name: str  # The learner that began it has derived this from its metric and its evaluation set.
     incarnation: int  # This is the last syncer under which a learner has joined the stage.
     others: tuple[str, ...] = ()  # These stages run beside it, for learners with other evaluation sets.
+    loads_best: bool = False  # Its scripts end with their best model, which is therefore the result of the run.
 
 
 class Scores(Struct, frozen=True, kw_only=True):
@@ -107,11 +108,11 @@ class Scores(Struct, frozen=True, kw_only=True):
         """Return the current stage of a report's metric. A process that has outlived a syncer is no new launch."""
         current = self.stages.get(report.metric)
         if current is None or report.first_syncer > current.incarnation:
-            return CurrentStage(name=report.stage, incarnation=incarnation)
+            return CurrentStage(name=report.stage, incarnation=incarnation, loads_best=report.loads_best)
         names = (current.name, *current.others)
         if report.knows_data and report.stage not in names and len(names) < max(MIN_SETS, num_learners):
             current = replace(current, others=(*current.others, report.stage))
-        return replace(current, incarnation=incarnation)
+        return replace(current, incarnation=incarnation, loads_best=current.loads_best or report.loads_best)
 
     def with_stage(self, metric: str, stage: CurrentStage) -> Scores:
         """Make a stage the current one of its metric."""
@@ -169,8 +170,10 @@ class Scores(Struct, frozen=True, kw_only=True):
         return left.continued()
 
     def continued(self) -> Scores:
-        """Return the scores for a run that trains on, so that no evaluated model is the final one."""
-        return replace(self, entries=tuple(map(_not_final, self.entries)), recent=tuple(map(_not_final, self.recent)))
+        """Return the scores for a run that trains on. No evaluated model is final, and its script may select none."""
+        entries, recent = tuple(map(_not_final, self.entries)), tuple(map(_not_final, self.recent))
+        stages = {metric: replace(stage, loads_best=False) for metric, stage in self.stages.items()}
+        return replace(self, entries=entries, recent=recent, stages=stages)
 
 
 def _is_same(known: ScriptScore, score: ScriptScore) -> bool:

@@ -46,12 +46,25 @@ def last_evaluation_line(status: Status) -> str:
     return f"Last evaluation by the script{remark}: {describe_score(latest)}"
 
 
+def selected_checkpoint(status: Status) -> KeptModel | None:
+    """Return the checkpoint that replaces the last model in ``RUN_DIR/model``, because the script ends with it."""
+    results = status.script_results
+    stage = max(results.stages.values(), key=lambda one: (one.incarnation, one.loads_best), default=None)
+    if status.state != "finished" or stage is None or not stage.loads_best:
+        return None
+    is_earlier = any(score.stage == stage.name and score.model != "final" for score in results.selected)
+    return status.kept_models.get(stage.name) if is_earlier else None
+
+
 def best_model_lines(status: Status, run_dir: Path | None = None) -> list[str]:
     """Name the best model of each stage, beginning with the latest. With ``run_dir``, also say how to get it."""
     lines: list[str] = []
     for score in status.script_results.selected:
         label = "Best model of another stage or evaluation set" if lines else "Best model"
-        first, *rest = describe_best(score, status.kept_models.get(score.stage), run_dir)
+        kept = status.kept_models.get(score.stage)
+        first, *rest = describe_best(score, kept, run_dir)
+        if run_dir and kept and kept is selected_checkpoint(status):
+            rest[0] = f"{run_dir / 'model'} holds {describe_kept(kept)}. `hf-diloco export` gives the last model."
         lines += [f"{label}: {first}", *rest]
     return lines
 

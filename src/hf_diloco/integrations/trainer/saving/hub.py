@@ -6,12 +6,11 @@ With `load_best_model_at_end=True`, the uploading learner takes the best model t
 `output_dir`. This also applies after early stopping. The model card lists the evaluations of the learner that
 uploads, even if another learner found that model.
 
-At the end of the run, the syncer chooses the learner that uploads. Nothing is uploaded if that learner fails, or if
-all learners stop early and none has loaded a best model with `load_best_model_at_end=True`. In the following cases,
-several learners may upload, and the last upload replaces the earlier ones even if its model is worse:
+At the end of the run, the syncer chooses the learner that uploads, also if the scripts have stopped early. Nothing is
+uploaded if that learner fails. In the following cases, several learners may upload, and the last upload replaces the
+earlier ones even if its model is worse:
 
 - The script calls `push_to_hub(blocking=False)`.
-- Learners that do not share one `output_dir`, for example on different machines, stop before the end of the run.
 - One learner's upload keeps another learner waiting for more than half of `ddp_timeout`, an option of
   `TrainingArguments`. The waiting learner then starts its own upload anyway.
 """
@@ -92,20 +91,18 @@ class HubUpload:
         self._trainer.save_model(_internal_call=True)  # as the other ranks do in `original`
         if self._has_finished:
             logger.info("Skipping push_to_hub: the syncer did not choose this learner to upload the model.")
-        elif is_ranked and self._result.score is not None:
-            logger.warning("Skipping push_to_hub: another learner has saved a better model to %s.", self._own.parent)
         else:
             logger.warning(
-                "Skipping push_to_hub: this learner does not hold the final global model. A learner that finishes "
-                "the run uploads it. If none does, run `hf upload REPOSITORY RUN_DIR/model`."
+                "Skipping push_to_hub: the run continues without this learner, and the last learner uploads its model. "
+                "If that one fails, run `hf upload REPOSITORY RUN_DIR/model`."
             )
         return None
 
     def _claim_upload(self) -> bool:
         """Decide whether to upload the best model in ``output_dir``, and record the decision for other learners.
 
-        The learner that the syncer chose always uploads. Another one uploads only if its model is the best, and either
-        it stopped early (the syncer may then choose no uploader) or a worse model has already been claimed.
+        The learner that the syncer chose always uploads. Another one uploads only if its model is the best, and a
+        worse model has already been claimed.
         """
         shared, result = self._own.parent, self._result
         claim = shared / _UPLOAD_CLAIM
@@ -113,7 +110,7 @@ class HubUpload:
             if not self._is_chosen:
                 if result.score is None or outranking(shared, result) & WEIGHT_KEYS:
                     return False
-                if self._has_finished and not (self._has_claimed or _is_better_than_claim(claim, result)):
+                if not (self._has_claimed or _is_better_than_claim(claim, result)):
                     return False
             with replacing(claim) as temporary:
                 temporary.write_bytes(msgspec.json.encode((result.run_key, result.priority)))

@@ -90,13 +90,11 @@ class Outputs:
             best_score: The score of the model, if it is the best global model that this learner evaluated.
             num_steps: The number of steps that this process has trained.
         """
-        assert self._guard is not None
         self._has_result = True
         is_global = member.holds_global or best_score is not None
         step = member.learner.global_step
         self._result = self._result._replace(is_global=is_global, step=step, score=best_score, num_steps=num_steps)
         self._missed.record_end(step)
-        self._guard.training_stopped()
         self._hub.end(self._result, has_finished=member.holds_global, is_chosen=member.learner.uploads)
         atexit.register(self.copy_results)
 
@@ -120,8 +118,6 @@ class Outputs:
                 f"The results could not be copied to {self._own.parent}: {error}. They are intact in {self._own}."
             ) from error
         self._published = files
-        for directory in models:
-            self._guard.saved_to(self._own.parent / directory)
 
     def _save_model(self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         assert self._guard is not None

@@ -72,6 +72,11 @@ class Ending:
         if message.is_early_stop:
             self.stopped_early_at = now
 
+    def record_early_stop(self, member: Member, now: float) -> None:
+        """Record that a learner has finished because its script considers the training done."""
+        if member.stopped_early_at == math.inf:
+            member.stopped_early_at = self.stopped_early_at = now
+
     def record_lost_download(self, member: Member, now: float) -> None:
         """Record that a slow link has broken. At the end of a run, its learner gets time to resume the download."""
         is_at_end = self.phase is not RunPhase.TRAINING or member.activity in FINISHED
@@ -159,6 +164,20 @@ class Ending:
         self.phase = next_state(RUN_TRANSITIONS, self.phase, RunEvent.MODEL_SAVED)
         self.saved_at = now
 
+    def release_early(self, now: float) -> list[Send]:
+        """Let the learners whose scripts have stopped leave with the current model, because the others train on.
+
+        They first wait ``finish_wait_seconds``. Scripts usually stop at about the same time, and then share one model.
+        """
+        actions = []
+        for member in self._members.connected():
+            is_due = member.instruction in IN_ROUNDS and now >= member.stopped_early_at + self.finish_wait_seconds
+            if is_due and self.finish_at is None and _has_delivered(member):
+                member.transition(Event.RELEASE_SENT)
+                member.released_at = now
+                actions.append(Send((member.learner_id,), Released(is_final=False)))
+        return actions
+
     def release(self, current: Sequence[Version], now: float) -> list[Send]:
         """Once the final model is saved, notify each learner that has applied the final parameters that it may exit."""
         actions: list[Send] = []
@@ -173,3 +192,9 @@ class Ending:
                     self._uploader = member.learner_id
                 actions.append(Send((member.learner_id,), Released(uploads=member.learner_id == self._uploader)))
         return actions
+
+
+def _has_delivered(member: Member) -> bool:
+    """Return whether a learner that has finished holds the merges of all its steps that count."""
+    is_merged = member.settled_steps >= member.steps or not member.can_help
+    return member.final_steps is not None and is_merged and not any(held.awaits_merge for held in member.fragments)

@@ -29,7 +29,7 @@ class Instruction(Enum):
     TRAIN = auto()
     STAND_BY = auto()  # take no more steps, unless the others fail to complete the run
     STOP = auto()
-    EXIT = auto()  # it holds the final parameters
+    EXIT = auto()  # it holds the final parameters, or has stopped early and holds the merges of its steps
     EXIT_UNSTARTED = auto()  # likewise, but it joined when training was over
 
 

@@ -107,6 +107,7 @@ class Member:
     absent_because: str = ""  # why it last disconnected
     has_successor: bool = False  # another id has joined in its absence; see `Members.predecessor_of`
     released_at: float = 0.0
+    stopped_early_at: float = math.inf  # when it reported that its script considers the training done
     # If its link breaks while it downloads the final parameters, the syncer waits for its return until this time.
     awaited_until: float = -math.inf
     global_step: int = 0
