@@ -158,7 +158,7 @@ def loaded_by(code: str) -> set[str]:
     "code", ["import hf_diloco", "import hf_diloco.config", "import hf_diloco.cli.app as m; m.make_app()"]
 )
 def test_lightweight_modules_do_not_import_torch_or_transformers(code):
-    assert not loaded_by(code) & {"torch", "transformers", "accelerate", "datasets", "numpy"}
+    assert not loaded_by(code) & {"torch", "transformers", "accelerate", "datasets", "numpy", "wrapt"}
 
 
 def test_report_counts_tokens_without_importing_torch():

@@ -20,7 +20,6 @@ from hf_diloco.cli.options import AccelerateConfig, Module, RunDir, Script, Scri
 from hf_diloco.core.factories import require_registered
 from hf_diloco.core.settings import config_to_dict
 from hf_diloco.errors import ConfigError
-from hf_diloco.integrations.shared.setup.run_date import RUN_DATE
 from hf_diloco.integrations.trainer.saving.directories import REPLAY_OUTPUTS
 from hf_diloco.launcher.commands import Launcher, plan_launchers, shared_environment, training_command
 from hf_diloco.launcher.devices import names_of_gpus
@@ -115,6 +114,8 @@ class _Learners:
         script: Sequence[str],
         recording: Recording,
     ) -> None:
+        from hf_diloco.integrations.shared.setup.run_date import RUN_DATE  # slow to import
+
         self._links = links
         self._directory = directory
         self._launchers = launchers
