@@ -453,19 +453,21 @@ def loading(name, files, digest="other"):
     [
         (loading("instruct", "b"), "refused"),
         (loading("", "none"), "refused"),
+        (loading("base", "b"), "refused"),
+        (loading("base", ""), "accepted"),
         (loading("instruct", ""), "reported"),
         (loading("copy", "", "first"), "accepted"),
         (loading("copy", "a"), "accepted"),
         (loading("base", "a"), "accepted"),
         (replace(loading("out/9", "b"), resumed_at=9), "accepted"),
     ],
-    ids=["other", "scratch", "no files", "same weights", "copy with a random head", "random head", "resumed"],
+    ids=["other", "scratch", "revision", "uncached", "no files", "equal", "random copy", "random head", "resumed"],
 )
 def test_another_checkpoint_of_the_same_shape_is_refused(hello, result):
     run = Run(loading("base", "a", "first"))
     refusal = run.join(1, hello, awaits_stage=True)
     assert ("refused" if refusal else "reported" if run.warnings else "accepted") == result
-    assert all("instead of base" in text and "another --run-dir" in text for text in [refusal, *run.warnings] if text)
+    assert all("base" in text and "another --run-dir" in text for text in [refusal, *run.warnings] if text)
 
 
 def test_files_of_a_stream_change_only_while_no_other_learner_reads_it():

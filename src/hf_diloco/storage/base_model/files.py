@@ -68,9 +68,12 @@ def map_tensors(path: Path) -> dict[str, Tensor]:
 def stored_digest(name: str) -> str:
     """Identify the weights of a directory or a cached Hub model, whatever their names, files and precision are.
 
-    This reads the first values of each tensor. It returns an empty string if there are no readable safetensors files.
+    This reads the first values of each tensor. It returns an empty string if there are no readable safetensors files,
+    or if the cache has them for several revisions.
     """
     paths = base_files(name)
+    if not Path(name).is_dir() and len({path.parent for path in paths}) > 1:
+        return ""
     digests = set()
     try:
         for path in (path for path in paths if path.parent == paths[0].parent):

@@ -68,18 +68,20 @@ def _other_checkpoint(run_spec: RunSpec, hello: Hello, exported: Path | None) ->
     """
     first = run_spec.hello
     own, shared = _loading(hello.traits), _loading(first.traits)
-    own_name, shared_name = own.get(CHECKPOINT_TRAIT, "none"), shared.get(CHECKPOINT_TRAIT, "none")
-    if own_name == shared_name or (hello.weights_digest and hello.weights_digest == first.weights_digest):
-        return
     own_files, shared_files = own.get(WEIGHTS_TRAIT), shared.get(WEIGHTS_TRAIT)
+    if hello.weights_digest and hello.weights_digest == first.weights_digest:
+        return
     if own_files and (own_files == shared_files or (exported and own_files == stored_digest(str(exported)))):
         return
+    own_name, shared_name = own.get(CHECKPOINT_TRAIT, "none"), shared.get(CHECKPOINT_TRAIT, "none")
     is_verified = own_files and shared_files and not first.resumed_at
-    yield Difference(
-        "pre-trained weights" if is_verified else "unverified checkpoint",
-        f"Its checkpoint is {own_name} instead of {shared_name}, but the run's weights replace those that a learner "
-        "loads. To train another model, start a new run with another --run-dir. Otherwise, load the run's.",
-    )
+    if is_verified or own_name != shared_name:
+        other = "with other weights than the run began with" if own_name == shared_name else f"instead of {shared_name}"
+        yield Difference(
+            "pre-trained weights" if is_verified else "unverified checkpoint",
+            f"Its checkpoint is {own_name} {other}, but the run's weights replace those that a learner loads. To train "
+            "another model, start a new run with another --run-dir. Otherwise, load the run's.",
+        )
 
 
 def _loading(traits: tuple[Trait, ...]) -> dict[str, str]:
