@@ -237,8 +237,8 @@ class SyncerConfig:
     )
     max_skipped_fraction: float | None = setting(
         None,
-        "Largest share of the rows, examples or files that may be skipped as bad before the run stops. Up to 100 rows, "
-        "100 batches and 3 files are tolerated whatever their share. Default: 0.01, unless max_quarantined is set.",
+        "Largest share of the rows, examples or files that may be skipped as bad before the run stops. Until a stream "
+        "has been read once, 100 rows and 100 batches are tolerated. Default: 0.01, unless max_quarantined is set.",
     )
     weight_decay_exponent: float = setting(
         None,

@@ -121,6 +121,11 @@ class Rank:
         return self._welcome.data if self._welcome else None
 
     @property
+    def must_send_files(self) -> bool:
+        """Whether the run exports the tokenizer of this stage, instead of the one that it began with."""
+        return self._welcome is not None and self._welcome.wants_files
+
+    @property
     def run_key(self) -> str:
         """An identifier of the run and its length, or an empty string if it is unknown."""
         return self._welcome.run_key if self._welcome else ""

@@ -25,7 +25,9 @@ from hf_diloco.storage.stored_hello import StoredHello
 _MIN_FRAGMENT_PARAMETERS = 1 << 20  # by default; below this size, most of the cost of a merge is fixed
 # A few fragments may be smaller. A slow link then returns each sooner, and uploads one while it downloads another.
 _MAX_SMALL_FRAGMENTS, _MIN_SMALL_FRAGMENT_PARAMETERS = 4, 1 << 17
-_OPTIONAL = ("training_key", "estimated_steps", "decay_share", "num_reopenings", "num_make_up_steps")
+_OPTIONAL = (
+    "training_key", "estimated_steps", "decay_share", "num_reopenings", "num_make_up_steps", "has_new_tokenizer",
+)  # fmt: skip
 
 
 @dataclass
@@ -46,6 +48,7 @@ class RunSpec:
     recipe: RecipeBatch | None = None  # With `recipe_learners`, syncer/learners/batch_choice.py keeps this up to date.
     # Extensions have added these steps to replace lost work, so they do not add to the planned tokens.
     num_make_up_steps: int = 0
+    has_new_tokenizer: bool = False  # A later stage has changed it, so the first learner's files are outdated.
 
     @classmethod
     def from_first(cls, config: SyncerConfig, learner_id: int, hello: Hello) -> RunSpec:
@@ -151,6 +154,8 @@ class RunSpec:
 
     def set_training(self, event: events.Training) -> None:
         """Replace the optimizer settings and the traits that the learners share."""
+        new_traits = set(event.traits) - set(self.hello.traits)
+        self.has_new_tokenizer |= any(trait.kind in ("tokenizer", "vocabulary") for trait in new_traits)
         self.hello = dataclasses.replace(self.hello, training=event.spec, traits=event.traits or self.hello.traits)
         self.training_key = event.run_key
 
@@ -203,6 +208,7 @@ class RunSpec:
             weight_decay_factor=config.weight_decay_factor,
             probe_bytes=math.ceil(probe_bytes(self.hello.num_parameters) / self.hello.size_factor),
             save_every=config.save_every,
+            wants_files=self.has_new_tokenizer,
             data=plan,
             syncer_shards=config.syncer_shards,
             legacy_digest=self.legacy_digest,

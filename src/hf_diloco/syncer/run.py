@@ -295,8 +295,9 @@ class RunCoordinator:
         self._updates.detector.join(learner_id, hello.precision)
         self._auxiliary.join(learner_id, hello)
         self.score_reports.join(learner_id, hello)
-        welcome = self.run_spec.welcome(self.view.incarnation, self.outer_step, plan)
         run_key = self._run_key
+        self.shared_progress.begin_stage(learner_id, hello, run_key)
+        welcome = self.run_spec.welcome(self.view.incarnation, self.outer_step, plan)
         welcome = replace(welcome, shares_auxiliary=not welcome.legacy_digest, run_key=run_key, ancestry=self.ancestry)
         welcome = replace(welcome, has_peers=self._has_peers(learner_id))
         self._links.send(to_welcome, stamped(welcome, 0, time.monotonic()))

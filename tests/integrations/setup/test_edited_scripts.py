@@ -10,9 +10,10 @@ import pytest
 import torch
 from support.children import DEADLINE_SECONDS
 from test_distributed_data import coverage, learner, reads, table
+from tokenizers import Tokenizer, models
 from torch.utils.data import DataLoader
 from trainers import adapter, make_model
-from transformers import LlamaForCausalLM, LlamaForSequenceClassification, TrainerCallback
+from transformers import LlamaForCausalLM, LlamaForSequenceClassification, PreTrainedTokenizerFast, TrainerCallback
 
 from hf_diloco.errors import LearnerRefusedError
 from hf_diloco.integrations.runner import find_target
@@ -159,6 +160,17 @@ def test_later_learners_are_compared_with_the_first_of_their_stage(run):
     assert ("configuration", "the model's rope_theta", "500000") in stored.traits
     assert stored.training.scheduler == "cosine"
     torch.testing.assert_close(trainer.model.state_dict(), second.syncer.model()[0], atol=0, rtol=0)
+
+
+def test_export_has_the_chat_template_of_the_last_stage(run):
+    for max_steps, template in [(3, "first"), (6, "second")]:
+        stage = run(may_extend=True)
+        trainer = stage.trainer(0, max_steps=max_steps)
+        words = Tokenizer(models.WordLevel({"a": 0, "b": 1, "c": 2}, "a"))
+        tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, chat_template=template)
+        trainer.callback_handler.processing_class = tokenizer
+        finish(stage, trainer)
+        assert (stage.directory.model / "chat_template.jinja").read_text() == template
 
 
 @pytest.mark.parametrize(("argument", "declared"), [("part-{learner_id}.jsonl", "1"), ("all.jsonl", None)])

@@ -176,7 +176,8 @@ class Membership:
         self.data.attach(model, self.learner, own_epoch)
         if not (parameters.repeats_batch or parameters.splits_sequences):  # parts of different examples may be equal
             self.token_counter.on_inputs = self.data.overlap.observe
-        self._files = ConfigFiles(parameters, self.learner.update_files if isinstance(self.learner, Leader) else None)
+        send_files = self.learner.update_files if isinstance(self.learner, Leader) else None
+        self._files = ConfigFiles(parameters, files, send_files)
         self.shutdown = Shutdown(
             self.learner,
             plugin,
@@ -206,6 +207,8 @@ class Membership:
                 self.shutdown.drain()
                 self.shutdown.depart()
                 self.preemption.exit()
+            if self.learner.must_send_files:
+                self._files.send_all()
             self.num_missed_steps = max(self.learner.global_step - self._resumed_at, 0)
             first_step = 0 if self._resumed_at else self.learner.global_step
             self._randomness = LearnerRandomness(self.learner.learner_id, first_step)

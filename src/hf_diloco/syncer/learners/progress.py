@@ -78,7 +78,6 @@ class SharedProgress:
     def join(self, learner_id: int, hello: ms.Hello, admission: Admission, run_key: str) -> None:
         """Send an admitted learner its schedule, and tell both terminals how its settings differ from the run's."""
         now = time.monotonic()
-        self._begin_stage(learner_id, hello, run_key)
         self.setting_warnings += [text for text in admission.warnings if text not in self.setting_warnings]
         warnings = []
         first = self._run_spec.hello
@@ -167,7 +166,7 @@ class SharedProgress:
             return sorted(expected - stopped)
         return sorted(self._missed_stop & expected)
 
-    def _begin_stage(self, learner_id: int, hello: ms.Hello, run_key: str) -> None:
+    def begin_stage(self, learner_id: int, hello: ms.Hello, run_key: str) -> None:
         """Take the schedule and the traits of the first learner to connect with a new run key.
 
         A rollback, a branch and another length each change that key. If the learner has kept running, nothing changes.

@@ -61,8 +61,11 @@ def changed_files(parameters: ModelParameters, known: Mapping[str, bytes]) -> di
 class ConfigFiles:
     """Keeps the syncer's copy of the model's configuration files current, once the learner has taken a step."""
 
-    def __init__(self, parameters: ModelParameters, send: Callable[[dict[str, bytes]], None] | None) -> None:
+    def __init__(
+        self, parameters: ModelParameters, files: Mapping[str, bytes], send: Callable[[dict[str, bytes]], None] | None
+    ) -> None:
         self.has_stepped = False
+        self._files = files
         self._parameters = parameters
         self._send = send  # only on rank 0
         # Starts empty: the syncer's files may come from an earlier version of the script that never trained.
@@ -73,6 +76,11 @@ class ConfigFiles:
         if not self.has_stepped:
             self.has_stepped = True
             self.send_changes()
+
+    def send_all(self) -> None:
+        """Send the files that the learner has joined with, including its tokenizer."""
+        if self._send is not None:
+            self._send({name: content for name, content in self._files.items() if name != NOTES_FILE})
 
     def send_changes(self) -> None:
         """Send the files that are new or have changed."""
