@@ -23,9 +23,10 @@ def test_best_models_of_two_stages_export_the_same_bits_after_a_resume(run, tmp_
     status = run.directory.load_status()
     assert status.state == "finished"
     assert min(checkpoints_by_step(run.directory.checkpoints)) > 28, "the stored checkpoint was pruned"
+    exports = [run.directory.model, *exported_by(summary(run))]  # The run ends with the best of its latest stage.
     found = {
         str(score.value): hashlib.sha256((exported / "model.safetensors").read_bytes()).hexdigest()
-        for score, exported in zip(status.script_results.selected, exported_by(summary(run)), strict=True)
+        for score, exported in zip(status.script_results.selected, exports, strict=True)
     }
     assert found == json.loads((FIXTURES / release / "best-models" / "exports.json").read_text())
     assert len({one.stage for one in status.lowest_losses if one.kept}) == 2
